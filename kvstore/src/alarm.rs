@@ -40,7 +40,7 @@ impl Alarms {
     pub fn list(&self, alarm: i32) -> Vec<AlarmMember> {
         self.active
             .iter()
-            .filter(|(active, _)| alarm == AlarmType::None as i32 || *active == alarm)
+            .filter(|(alarm_type, _)| alarm == AlarmType::None as i32 || *alarm_type == alarm)
             .map(|(alarm, member_id)| AlarmMember {
                 member_id: *member_id,
                 alarm: *alarm,

@@ -154,7 +154,7 @@ pub(crate) struct StateMachine {
     pub outcome: EntryOutcome,
     /// Maximum number of bytes of key-value records to read while the current entry is applied. Further reads are
     /// deferred. `None` means no limit.
-    read_bytes_max: Option<usize>,
+    max_read_bytes: Option<usize>,
     persist_checkpoints: bool,
     /// Whether any data written by a v2 client has been dropped since startup.
     v2_data_dropped: bool,
@@ -216,7 +216,7 @@ impl StateMachine {
             changes: Changes::default(),
             timer: ApplyTimer::default(),
             outcome: EntryOutcome::default(),
-            read_bytes_max: None,
+            max_read_bytes: None,
             persist_checkpoints: config.persist_lease_checkpoints,
             v2_data_dropped: false,
         })
@@ -232,8 +232,8 @@ impl StateMachine {
     ) -> Result<Applied, FatalError> {
         self.timer.start_entry();
         self.outcome.reset(self.writer.current, false);
-        let unknown = |reason| FatalError::UnknownRequest { index, reason };
-        let decoded = decode(data).map_err(|error| unknown(error.to_string()))?;
+        let unknown_request = |reason| FatalError::UnknownRequest { index, reason };
+        let decoded = decode(data).map_err(|error| unknown_request(error.to_string()))?;
         let mut applied = Applied::noop(index, 0);
         match decoded {
             Decoded::Empty => {}
@@ -246,8 +246,8 @@ impl StateMachine {
             }
             Decoded::V3 { id, user, request } => {
                 applied.request_id = Some(id).filter(|id| *id != 0);
-                let bytes_max = |is_awaited| if is_awaited { READ_BYTES_MAX } else { 0 };
-                self.read_bytes_max = is_awaited.map(|is_awaited| bytes_max(is_awaited(id)));
+                let read_budget = |is_awaited| if is_awaited { READ_BYTES_MAX } else { 0 };
+                self.max_read_bytes = is_awaited.map(|is_awaited| read_budget(is_awaited(id)));
                 applied.outcome = self.dispatch(&mut applied, &user, &request)?;
                 // etcd's metric counts reads of compacted revisions as successes.
                 let success = matches!(applied.outcome, Ok(_) | Err(ApplyError::Compacted));

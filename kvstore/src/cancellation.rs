@@ -25,10 +25,10 @@ impl Cancellation {
         }
     }
 
-    /// Creates a hook that cancels its reads once they have read more than `bytes_max` in total.
-    pub(crate) fn with_byte_limit(bytes_max: usize) -> Cancellation {
+    /// Creates a hook that cancels its reads once they have read more than `max_bytes` in total.
+    pub(crate) fn with_byte_limit(max_bytes: usize) -> Cancellation {
         let bytes_read = AtomicUsize::new(0);
-        Cancellation::new(move |bytes| bytes_read.fetch_add(bytes, Relaxed) + bytes <= bytes_max)
+        Cancellation::new(move |bytes| bytes_read.fetch_add(bytes, Relaxed) + bytes <= max_bytes)
     }
 
     /// Reports progress and checks for cancellation. Long-running reads call this periodically.

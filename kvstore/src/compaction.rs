@@ -85,10 +85,10 @@ impl Background {
             failpoint!("compactAfterAcquiredBatchTxLock");
             self.metrics
                 .record_compaction_batch(rows, started.elapsed());
-            let finished = is_last.then_some(job.revision);
+            let finished_revision = is_last.then_some(job.revision);
             failpoint!("compactBeforeCommitBatch");
             failpoint!("compactBeforeSetFinishedCompact", if is_last);
-            self.delete(&batch, finished)?;
+            self.delete(&batch, finished_revision)?;
             failpoint!("compactAfterSetFinishedCompact", if is_last);
             failpoint!("compactAfterCommitBatch");
             if !is_last {
@@ -107,24 +107,24 @@ impl Background {
     }
 
     /// Commits the deletes, splitting them into smaller batches if there is little space left below the quota.
-    fn delete(&self, batch: &Batch, finished: Option<i64>) -> Result<(), ApplyError> {
+    fn delete(&self, batch: &Batch, finished_revision: Option<i64>) -> Result<(), ApplyError> {
         let mut rest = &batch.ops[..];
-        let mut rows_max = batch.len();
+        let mut max_rows = batch.len();
         let mut polls = 0;
         while !rest.is_empty() {
-            let (chunk, remaining) = rest.split_at(rows_max.min(rest.len()));
+            let (chunk, remaining) = rest.split_at(max_rows.min(rest.len()));
             let deletes = Deletes {
                 batch: Batch {
                     ops: chunk.to_vec(),
                 },
-                finished_revision: finished.filter(|_| remaining.is_empty()),
+                finished_revision: finished_revision.filter(|_| remaining.is_empty()),
             };
             let outcome = self.backlog.delete(deletes);
             let outcome = outcome.map_err(|_| ApplyError::Interrupted)?;
             self.set_blocker((outcome == CommitOutcome::Held).then_some(BlockReason::OldPages));
             match outcome {
-                CommitOutcome::Committed => (rest, rows_max) = (remaining, chunk.len() * 2),
-                CommitOutcome::TooLarge => rows_max = chunk.len().div_ceil(2),
+                CommitOutcome::Committed => (rest, max_rows) = (remaining, chunk.len() * 2),
+                CommitOutcome::TooLarge => max_rows = chunk.len().div_ceil(2),
                 CommitOutcome::Held => {
                     polls += 1;
                     if polls % POLLS_PER_WARNING == POLLS_BEFORE_FIRST_WARNING {

@@ -17,9 +17,9 @@ const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 const FLUSH_ROWS: usize = 5000;
 
 /// The default cache and backlog sizes assume a memory limit of at least this much.
-const AMPLE_MEMORY_BYTES: u64 = 2 << 30;
+const MAX_SCALED_MEMORY_BYTES: u64 = 2 << 30;
 /// The memory limit below which the caches stop shrinking.
-const SCARCE_MEMORY_BYTES: u64 = 64 << 20;
+const MIN_SCALED_MEMORY_BYTES: u64 = 64 << 20;
 
 /// Configuration for a [`Store`](crate::Store). Start with [`StoreConfig::new`] and override the fields you need.
 #[derive(Clone)]
@@ -99,10 +99,10 @@ impl StoreConfig {
     /// Scales down the caches and the backlog of uncommitted changes in proportion to `memory_bytes`, if that limit is
     /// below 2 GiB. Starting from the default sizes, they then use at most a ninth of the limit.
     pub fn scale_to_memory_limit(&mut self, memory_bytes: u64) {
-        let memory = memory_bytes.clamp(SCARCE_MEMORY_BYTES, AMPLE_MEMORY_BYTES);
+        let memory = memory_bytes.clamp(MIN_SCALED_MEMORY_BYTES, MAX_SCALED_MEMORY_BYTES);
         let shrink = |bytes: &mut usize| {
-            *bytes =
-                (*bytes as u128 * u128::from(memory) / u128::from(AMPLE_MEMORY_BYTES)) as usize;
+            *bytes = (*bytes as u128 * u128::from(memory) / u128::from(MAX_SCALED_MEMORY_BYTES))
+                as usize;
         };
         shrink(&mut self.backend_cache_bytes);
         shrink(&mut self.row_cache_bytes);
@@ -118,15 +118,15 @@ mod tests {
 
     #[test]
     fn caches_and_backlog_scale_with_the_memory_limit() {
-        let mebibytes = |memory: u64| {
+        let scaled_sizes_mib = |memory: u64| {
             let mut config = StoreConfig::new("unused");
             config.scale_to_memory_limit(memory << 20);
             let caches = [config.backend_cache_bytes, config.row_cache_bytes];
             [caches, [config.backlog_bytes_max, config.flush_bytes]]
                 .map(|pair| pair.map(|bytes| bytes >> 20))
         };
-        assert_eq!(mebibytes(64 << 10), [[64, 32], [128, 8]]);
-        assert_eq!(mebibytes(512), [[16, 8], [32, 8]]);
-        assert_eq!(mebibytes(1), [[2, 1], [4, 1]]);
+        assert_eq!(scaled_sizes_mib(64 << 10), [[64, 32], [128, 8]]);
+        assert_eq!(scaled_sizes_mib(512), [[16, 8], [32, 8]]);
+        assert_eq!(scaled_sizes_mib(1), [[2, 1], [4, 1]]);
     }
 }

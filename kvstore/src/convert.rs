@@ -45,30 +45,30 @@ pub fn convert_store(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
-    let old = Builder::new()
+    let old_db = Builder::new()
         .set_cache_size(CACHE_BYTES)
         .open(from)
         .map_err(io::Error::other)?;
-    let rows = old.begin_read().map_err(io::Error::other)?;
-    let new = BoltBackend::open(to, CACHE_BYTES).map_err(io::Error::other)?;
+    let read_txn = old_db.begin_read().map_err(io::Error::other)?;
+    let new_db = BoltBackend::open(to, CACHE_BYTES).map_err(io::Error::other)?;
     let mut batch = Batch::default();
     let mut bytes = 0;
     for bucket in Bucket::ALL {
         let table = TableDefinition::<&[u8], &[u8]>::new(bucket.name());
-        let table = rows.open_table(table).map_err(io::Error::other)?;
+        let table = read_txn.open_table(table).map_err(io::Error::other)?;
         for row in table.range::<&[u8]>(..).map_err(io::Error::other)? {
             let (key, value) = row.map_err(io::Error::other)?;
             let [key, value] = [key.value(), value.value()].map(Bytes::copy_from_slice);
             bytes += key.len() + value.len();
             batch.put(bucket, key, value);
             if bytes >= BATCH_BYTES {
-                new.commit(&batch).map_err(io::Error::other)?;
+                new_db.commit(&batch).map_err(io::Error::other)?;
                 batch = Batch::default();
                 bytes = 0;
             }
         }
     }
-    new.commit(&batch).map_err(io::Error::other)
+    new_db.commit(&batch).map_err(io::Error::other)
 }
 
 #[cfg(test)]
@@ -78,14 +78,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_old_store_becomes_a_database_file_once() {
+    fn a_redb_store_is_converted_to_bbolt_and_then_removed() {
         let dir = tempfile::tempdir().unwrap();
         let from = dir.path().join("store.redb");
         let to = dir.path().join("db");
         convert_store(&from, &to).unwrap();
         assert!(!to.exists(), "there was nothing to convert");
-        let old = redb::Database::create(&from).unwrap();
-        let txn = old.begin_write().unwrap();
+        let old_db = redb::Database::create(&from).unwrap();
+        let txn = old_db.begin_write().unwrap();
         for bucket in Bucket::ALL {
             let table = TableDefinition::<&[u8], &[u8]>::new(bucket.name());
             let mut table = txn.open_table(table).unwrap();
@@ -94,7 +94,7 @@ mod tests {
             }
         }
         txn.commit().unwrap();
-        drop(old);
+        drop(old_db);
 
         convert_store(&from, &to).unwrap();
         assert!(!from.exists());

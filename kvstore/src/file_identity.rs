@@ -47,7 +47,7 @@ impl FileIdentity {
 }
 
 fn device_and_inode(path: &Path) -> io::Result<(u64, u64)> {
-    retry_on_eintr(|| path.metadata()).map(|file| (file.dev(), file.ino()))
+    retry_on_eintr(|| path.metadata()).map(|metadata| (metadata.dev(), metadata.ino()))
 }
 
 #[cfg(test)]
@@ -60,7 +60,7 @@ mod tests {
     fn only_an_external_replacement_or_deletion_is_reported_as_gone() {
         let dir = tempfile::tempdir().unwrap();
         let [db, received, copy] = ["db", "received", "copy"].map(|name| dir.path().join(name));
-        let _open = [&db, &received, &copy].map(|path| File::create(path).unwrap());
+        let _open_files = [&db, &received, &copy].map(|path| File::create(path).unwrap());
         let tracked = FileIdentity::default();
         assert!(!tracked.is_gone());
         tracked.track(&db).unwrap();

@@ -137,15 +137,15 @@ impl Background {
         batch: &mut Batch,
         deletes: &mut Batch,
     ) -> Result<CommitOutcome, FatalError> {
-        let applied = batch.len();
+        let applied_ops = batch.len();
         batch.ops.append(&mut deletes.ops);
         let outcome = self.write(batch, self.quota(), batch.len() > 1)?;
-        if outcome == CommitOutcome::Committed || applied == 0 {
+        if outcome == CommitOutcome::Committed || applied_ops == 0 {
             return Ok(outcome);
         }
         // The combined batch did not fit. The applied changes cannot wait, but the deletes must also make progress, so
         // commit the two separately.
-        deletes.ops = batch.ops.split_off(applied);
+        deletes.ops = batch.ops.split_off(applied_ops);
         self.write(batch, None, false)?;
         self.write(deletes, self.quota(), deletes.len() > 1)
     }
@@ -226,7 +226,7 @@ impl Background {
         failpoint!("afterStartDBTxn");
         self.keyspace.sizes.refresh(&*self.backend);
         self.metrics.set_db_sizes(&self.keyspace.sizes);
-        self.keyspace.read_states.flushed(view, revision);
+        self.keyspace.read_states.publish_flushed(view, revision);
         Ok(())
     }
 

@@ -14,31 +14,33 @@ pub const GROUP_BYTES_MAX: usize = 128;
 #[inline]
 pub fn group(key: &[u8]) -> &[u8] {
     let key = &key[..key.len().min(GROUP_BYTES_MAX)];
-    let Some(first) = directory_end(key, 1) else {
+    let Some(first_dir_end) = directory_end(key, 1) else {
         return &key[..word_end(key)];
     };
-    let Some(second) = directory_end(key, first) else {
-        return &key[..first];
+    let Some(second_dir_end) = directory_end(key, first_dir_end) else {
+        return &key[..first_dir_end];
     };
-    let name = &key[first..second - 1];
+    let name = &key[first_dir_end..second_dir_end - 1];
     let is_plain = name.iter().all(|byte| *byte > b'9');
     if name == b"services" || (!is_plain && is_domain(name)) {
-        &key[..directory_end(key, second).unwrap_or(second)]
+        &key[..directory_end(key, second_dir_end).unwrap_or(second_dir_end)]
     } else if !is_plain && is_id(name) {
-        &key[..first]
+        &key[..first_dir_end]
     } else {
-        &key[..second]
+        &key[..second_dir_end]
     }
 }
 
-/// Whether a name has several labels, the last of which starts with a letter, unlike that of an IP address.
+/// Returns whether a name has several dot-separated labels, the last of which starts with a letter. This excludes IP
+/// addresses.
 fn is_domain(name: &[u8]) -> bool {
     let dot = name.iter().rposition(|byte| *byte == b'.');
     dot.and_then(|dot| name.get(dot + 1))
         .is_some_and(u8::is_ascii_alphabetic)
 }
 
-/// Whether a name starts with a digit or has at least three, unlike `k8s` and `v1beta1`.
+/// Returns whether a name starts with a digit or contains at least three digits. This excludes names such as `k8s` and
+/// `v1beta1`.
 fn is_id(name: &[u8]) -> bool {
     let mut digits = name.iter().filter(|byte| byte.is_ascii_digit());
     name.first().is_some_and(u8::is_ascii_digit) || digits.nth(2).is_some()

@@ -109,8 +109,9 @@ impl Image {
     pub fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
         let remaining = self.bytes().saturating_sub(offset);
         let len = remaining.min(buffer.len() as u64) as usize;
-        let read = self.view.read_image(offset, &mut buffer[..len]);
-        read.map(|()| len)
+        let result = self.view.read_image(offset, &mut buffer[..len]);
+        result
+            .map(|()| len)
             .map_err(|error| match self.corruption.observe_error(error) {
                 BackendError::Io(error) => error,
                 other => io::Error::new(io::ErrorKind::InvalidData, other),
@@ -124,9 +125,9 @@ impl Image {
         loop {
             match self.read(offset, &mut buffer)? {
                 0 => return Ok(offset),
-                read => {
-                    writer.write_all(&buffer[..read])?;
-                    offset += read as u64;
+                len => {
+                    writer.write_all(&buffer[..len])?;
+                    offset += len as u64;
                 }
             }
         }

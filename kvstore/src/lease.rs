@@ -134,11 +134,11 @@ impl Leases {
 
     /// Attaches a key to a lease and detaches it from its old one. Does nothing if the lease does not exist.
     pub fn attach(&mut self, id: i64, key: Bytes) {
-        let old = self.lease_of(&key);
-        if old == id || !self.exists(id) {
+        let old_lease = self.lease_of(&key);
+        if old_lease == id || !self.exists(id) {
             return;
         }
-        self.detach(old, &key);
+        self.detach(old_lease, &key);
         if let Some(lease) = self.leases.get_mut(&id) {
             lease.keys.insert(key.clone());
             self.lease_by_key.insert(key, id);
@@ -148,11 +148,11 @@ impl Leases {
     /// Attaches a key to `lease` and detaches it from its previous lease. If `lease` is 0 or does not exist, the key is
     /// only detached.
     pub(crate) fn set_lease(&mut self, key: &[u8], lease: i64) {
-        let old = self.lease_of(key);
-        if old == lease {
+        let old_lease = self.lease_of(key);
+        if old_lease == lease {
             return;
         }
-        self.detach(old, key);
+        self.detach(old_lease, key);
         if self.exists(lease) {
             self.attach(lease, Bytes::copy_from_slice(key));
         }
@@ -248,8 +248,8 @@ mod tests {
             (9, -5, Ok(2)),
             (-1, 60, Ok(60)),
         ];
-        for (id, ttl, outcome) in cases {
-            assert_eq!(leases.grant(id, ttl, &mut batch), outcome, "{id} {ttl}");
+        for (id, ttl, expected) in cases {
+            assert_eq!(leases.grant(id, ttl, &mut batch), expected, "{id} {ttl}");
         }
         assert_eq!(leases.len(), 4);
         assert_eq!(
@@ -321,7 +321,7 @@ mod tests {
         assert_eq!(loaded.get(1), Some(times));
         loaded.checkpoint(1, 0, true, &mut batch).unwrap();
         assert_eq!(loaded.get(1).unwrap().remaining_s(), 100);
-        // A raised minimum applies to leases that are loaded.
+        // A higher minimum TTL is applied to existing leases when they are loaded.
         let loaded = Leases::load(&*backend.view().unwrap(), 200).unwrap();
         assert_eq!(loaded.get(1).unwrap().granted_s, 200);
     }
@@ -332,8 +332,8 @@ mod tests {
         let mut batch = Batch::default();
         batch.put(Bucket::Lease, vec![0; 8], vec![0xff; 3]);
         backend.commit(&batch).unwrap();
-        let loaded = Leases::load(&*backend.view().unwrap(), 2);
-        assert!(matches!(loaded, Err(BackendError::Damaged(_))));
+        let result = Leases::load(&*backend.view().unwrap(), 2);
+        assert!(matches!(result, Err(BackendError::Damaged(_))));
     }
 
     proptest! {
@@ -359,11 +359,11 @@ mod tests {
             let backend = MemoryBackend::default();
             backend.commit(&batch).unwrap();
             let loaded = Leases::load(&*backend.view().unwrap(), 2).unwrap();
-            let mut ids: Vec<_> = loaded.iter().collect();
+            let mut actual: Vec<_> = loaded.iter().collect();
             let mut expected: Vec<_> = leases.iter().collect();
-            ids.sort_unstable_by_key(|(id, _)| *id);
+            actual.sort_unstable_by_key(|(id, _)| *id);
             expected.sort_unstable_by_key(|(id, _)| *id);
-            prop_assert_eq!(ids, expected);
+            prop_assert_eq!(actual, expected);
         }
     }
 }

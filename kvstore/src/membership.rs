@@ -309,8 +309,8 @@ impl Membership {
         })?;
         if kind == ConfChangeType::RemoveNode {
             let is_voter = !self.require_member(id)?.is_learner;
-            let mut others = self.members.values().filter(|member| member.id != id);
-            if is_voter && others.all(|member| member.is_learner) {
+            let mut other_members = self.members.values().filter(|member| member.id != id);
+            if is_voter && other_members.all(|member| member.is_learner) {
                 return Err(MembershipError::LastVoter);
             }
             return Ok((MembershipEvent::Removed { id }, Member::default()));
@@ -358,16 +358,16 @@ impl Membership {
 
     /// Checks that no member other than `id` uses any of the URLs.
     fn check_urls_unused(&self, id: MemberId, urls: &[String]) -> Result<(), MembershipError> {
-        let mut others = self.members.values().filter(|member| member.id != id);
-        if others.any(|member| member.peer_urls.iter().any(|url| urls.contains(url))) {
+        let mut other_members = self.members.values().filter(|member| member.id != id);
+        if other_members.any(|member| member.peer_urls.iter().any(|url| urls.contains(url))) {
             return Err(MembershipError::PeerUrlExists);
         }
         Ok(())
     }
 
-    fn update_member(&mut self, id: MemberId, batch: &mut Batch, alter: impl FnOnce(&mut Member)) {
+    fn update_member(&mut self, id: MemberId, batch: &mut Batch, update: impl FnOnce(&mut Member)) {
         if let Some(member) = self.members.get_mut(&id) {
-            alter(member);
+            update(member);
             write_member(member, batch);
         }
     }

@@ -260,7 +260,7 @@ impl StoreMetrics {
         self.quota.set(bytes.map_or(-1.0, |bytes| bytes as f64));
     }
 
-    pub(crate) fn set_alarm(&self, member: u64, alarm: &str, raised: bool) {
+    pub(crate) fn set_alarm(&self, member: u64, alarm: &str, is_active: bool) {
         let gauge = ALARMS.gauge(
             &self.recorder,
             &[
@@ -268,7 +268,7 @@ impl StoreMetrics {
                 ("alarm_type", alarm),
             ],
         );
-        gauge.set(f64::from(raised));
+        gauge.set(f64::from(is_active));
     }
 
     /// Updates the gauges after a change to the membership, the cluster version or auth.

@@ -22,7 +22,7 @@ pub mod interval;
 pub mod intervals;
 pub(crate) mod keyspace;
 mod live_count;
-pub(crate) mod names;
+pub(crate) mod packed_keys;
 pub(crate) mod pending;
 pub(crate) mod range;
 pub(crate) mod response_pins;

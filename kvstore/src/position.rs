@@ -31,7 +31,7 @@ pub(crate) struct Position {
 
 /// The raft configuration as JSON. Empty lists are omitted; `auto_leave` is always written.
 #[derive(Serialize, Deserialize)]
-struct Row(#[serde(with = "Fields")] ConfState);
+struct ConfStateRow(#[serde(with = "Fields")] ConfState);
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(remote = "ConfState", default)]
@@ -60,7 +60,7 @@ impl Position {
         };
         let conf_state = match view.get(Bucket::Meta, CONF_STATE.as_bytes())? {
             Some(json) => {
-                let Row(state) = serde_json::from_slice(&json)
+                let ConfStateRow(state) = serde_json::from_slice(&json)
                     .map_err(|_| RestoreError::malformed_row(Bucket::Meta, CONF_STATE, &json))?;
                 Some(state.into())
             }
@@ -79,7 +79,7 @@ impl Position {
         batch.put(Bucket::Meta, TERM, self.term.to_be_bytes().to_vec());
         if let Some(state) = &self.conf_state {
             // Serializing numbers and booleans cannot fail.
-            let json = serde_json::to_vec(&Row((**state).clone())).unwrap_or_default();
+            let json = serde_json::to_vec(&ConfStateRow((**state).clone())).unwrap_or_default();
             batch.put(Bucket::Meta, CONF_STATE, json);
         }
     }
@@ -102,12 +102,12 @@ mod tests {
             learners: vec![3],
             ..Default::default()
         };
-        let json = serde_json::to_string(&Row(state.clone())).unwrap();
+        let json = serde_json::to_string(&ConfStateRow(state.clone())).unwrap();
         assert_eq!(
             json,
             r#"{"voters":[18446744073709551615,2],"learners":[3],"auto_leave":false}"#
         );
-        let decode = |json: &str| serde_json::from_str(json).map(|Row(state)| state);
+        let decode = |json: &str| serde_json::from_str(json).map(|ConfStateRow(state)| state);
         assert_eq!(decode(&json).unwrap(), state);
         // etcd 3.7 omits `auto_leave`.
         assert_eq!(decode(r#"{"voters":[1]}"#).unwrap().voters, [1]);

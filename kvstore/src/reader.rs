@@ -69,11 +69,11 @@ impl Shared {
         }
     }
 
-    /// Publishes a new auth, membership and alarm state. `local` is this member's ID, for metrics.
-    pub(crate) fn replace(&self, published: Published, local: MemberId) {
+    /// Publishes a new auth, membership and alarm state. `local_id` is this member's ID, for metrics.
+    pub(crate) fn replace(&self, published: Published, local_id: MemberId) {
         let state = &published.state;
         self.metrics
-            .update_metadata(local, &state.membership, &state.auth);
+            .update_metadata(local_id, &state.membership, &state.auth);
         self.published.store(Arc::new(published));
     }
 
@@ -484,8 +484,9 @@ impl Reader {
     /// Like [`image`](Self::image), but includes all published changes. Blocks until they are committed, even if the
     /// disk is full. Use [`start_flush`](Self::start_flush) to avoid blocking.
     pub fn flushed_image(&self) -> Result<Image, ImageError> {
-        let flushed = self.shared.load().backlog.flush();
-        flushed.map_err(|error| ImageError::Backend(BackendError::Other(error.to_string())))?;
+        let flush_result = self.shared.load().backlog.flush();
+        flush_result
+            .map_err(|error| ImageError::Backend(BackendError::Other(error.to_string())))?;
         self.image()
     }
 

@@ -61,28 +61,29 @@ pub fn prepare_received(path: &Path, snapshot: &Snapshot) -> Result<(), Received
     let metadata = snapshot.metadata.as_ref();
     let expected = metadata.map_or(0, |metadata| metadata.index);
     check_rows(&*view)?;
-    let database = Membership::load(&*view)?;
-    if position.index != expected && !lags_behind(&position, expected, &database) {
+    let stored_membership = Membership::load(&*view)?;
+    if position.index != expected && !lags_behind(&position, expected, &stored_membership) {
         return Err(ReceivedError::IndexMismatch {
             expected,
             found: position.index,
         });
     }
-    let sent = metadata.and_then(|metadata| metadata.conf_state.as_ref());
-    if let (Some(stored), Some(sent)) = (&position.conf_state, sent)
-        && !same_members(stored, sent)
+    let snapshot_conf_state = metadata.and_then(|metadata| metadata.conf_state.as_ref());
+    if let (Some(stored_conf_state), Some(snapshot_conf_state)) =
+        (&position.conf_state, snapshot_conf_state)
+        && !same_members(stored_conf_state, snapshot_conf_state)
     {
         // Both raft and the store use the snapshot's configuration, so this is only a warning.
         tracing::warn!(
-            stored = stored.summary(),
-            sent = sent.summary(),
+            stored = stored_conf_state.summary(),
+            sent = snapshot_conf_state.summary(),
             "the database received from the leader and its Raft snapshot list different members"
         );
     }
-    let mut corrected = Membership::merge(database.clone(), document);
-    corrected.promote(sent.unwrap_or(&ConfState::default()));
+    let mut corrected_membership = Membership::merge(stored_membership.clone(), document);
+    corrected_membership.promote(snapshot_conf_state.unwrap_or(&ConfState::default()));
     let mut batch = Batch::default();
-    database.write_diff(&corrected, &mut batch);
+    stored_membership.write_diff(&corrected_membership, &mut batch);
     if position.index < expected {
         write_index(expected, &mut batch);
     }

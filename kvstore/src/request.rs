@@ -227,9 +227,9 @@ mod tests {
                 id: 7,
                 ..Default::default()
             };
-            let logged = InternalRaftRequest::decode(request.encode(&header)).unwrap();
-            assert_eq!(logged.encode_to_vec(), request.encode(&header));
-            assert_eq!(Request::new(logged), Some(request));
+            let decoded = InternalRaftRequest::decode(request.encode(&header)).unwrap();
+            assert_eq!(decoded.encode_to_vec(), request.encode(&header));
+            assert_eq!(Request::new(decoded), Some(request));
         }
     }
 }

@@ -95,9 +95,9 @@ pub fn inspect(file: &SalvageFile, progress: &mut dyn FnMut(u64)) -> Vec<Inspect
         .iter()
         .all(|inspection| inspection.walk.buckets.is_empty())
     {
-        let mut found = Inspection::new(file, find_newest_root_page(file), progress);
-        found.flaws.insert(0, Defect::Unnamed);
-        inspections.push(found);
+        let mut orphaned = Inspection::new(file, find_newest_root_page(file), progress);
+        orphaned.flaws.insert(0, Defect::Unnamed);
+        inspections.push(orphaned);
     }
     inspections
 }

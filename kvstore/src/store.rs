@@ -90,7 +90,7 @@ pub struct Store {
     intermediate_states: Vec<IntermediateState>,
     /// Rows of a configuration change that is waiting for `set_conf_state`. They are held back so that they are not
     /// committed with the previous entry's index.
-    staged: Batch,
+    staged_rows: Batch,
     /// The membership during a replay; see [`Store::begin_replay`].
     replay_membership: Membership,
     /// See [`Store::defer_reads`].
@@ -119,8 +119,8 @@ impl Store {
         let unchecked = UncheckedDatabase::open(&config.path, config.backend_cache_bytes);
         let backend = IndexedBackend::from_file(&config, unchecked)?;
         let file = FileIdentity::default();
-        let adopted = file.track(&config.path);
-        adopted.map_err(|error| open_error(&config.path, BackendError::from(error).into()))?;
+        let track_result = file.track(&config.path);
+        track_result.map_err(|error| open_error(&config.path, BackendError::from(error).into()))?;
         Store::open_with(config, backend, file)
     }
 
@@ -156,7 +156,7 @@ impl Store {
             position,
             pending_bytes: 0,
             intermediate_states: Vec::new(),
-            staged: Batch::default(),
+            staged_rows: Batch::default(),
             replay_membership: Membership::default(),
             is_awaited: None,
             hashed_bytes_max: u64::MAX,
@@ -285,7 +285,7 @@ impl Store {
         let membership = &mut machine.state.membership;
         let result = membership.validate(change, max_learners).and_then(|_| {
             machine.metadata_changed = true;
-            Arc::make_mut(membership).apply(change, &mut self.staged)
+            Arc::make_mut(membership).apply(change, &mut self.staged_rows)
         });
         (machine.outcome).reset(machine.writer.current, result.is_err());
         result
@@ -307,7 +307,7 @@ impl Store {
             term,
             conf_state: Some(Arc::new(conf_state.clone())),
         };
-        self.machine.batch.ops.append(&mut self.staged.ops);
+        self.machine.batch.ops.append(&mut self.staged_rows.ops);
         self.machine.metadata_changed = true;
         Ok(())
     }
@@ -371,8 +371,8 @@ impl Store {
 
     fn wait_for_capacity(&self) -> Result<(), FatalError> {
         let bytes_max = self.config.backlog_bytes_max;
-        if let Some(waited) = self.threads.backlog.wait_for_capacity(bytes_max)? {
-            self.shared.metrics.record_backlog_wait(waited);
+        if let Some(wait_duration) = self.threads.backlog.wait_for_capacity(bytes_max)? {
+            self.shared.metrics.record_backlog_wait(wait_duration);
         }
         Ok(())
     }

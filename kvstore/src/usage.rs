@@ -54,13 +54,13 @@ pub fn report_store_by(
     size: fn(&Sizes) -> u64,
 ) -> Result<SpaceResponse, ApplyError> {
     let keyspace = reader.keyspace();
-    let pinned = keyspace.view(0);
+    let view = keyspace.view(0);
     let mut report = Report::new(prefix.len(), groups, size);
     let mut open_groups = OpenGroups::default();
     // The groups of one directory are closed consecutively.
     let mut directory = Vec::new();
     let mut sum = Sizes::default();
-    let mut close = |report: &mut Report, name: &[u8], sizes| {
+    let mut close_group = |report: &mut Report, name: &[u8], sizes| {
         let parent = report.add_group(name, sizes);
         if parent != directory {
             report.directories.offer(&directory, mem::take(&mut sum));
@@ -71,17 +71,17 @@ pub fn report_store_by(
     for_each_key(
         &keyspace.index,
         prefix,
-        pinned.current,
+        view.current,
         &reader.cancellation,
         |key, sizes| {
             report.add_key(key, sizes);
-            open_groups.close_except(key, |name, sizes| close(&mut report, name, sizes));
+            open_groups.close_except(key, |name, sizes| close_group(&mut report, name, sizes));
             open_groups.add(group_below(key, prefix.len()), sizes);
         },
     )?;
-    open_groups.close_except(b"", |name, sizes| close(&mut report, name, sizes));
+    open_groups.close_except(b"", |name, sizes| close_group(&mut report, name, sizes));
     report.directories.offer(&directory, sum);
-    Ok(report.finish(pinned.current, reader.size()))
+    Ok(report.finish(view.current, reader.size()))
 }
 
 /// Like [`report_store`], for a snapshot or the database of a stopped member. Does not modify the file. Keeps the names of
@@ -152,9 +152,9 @@ impl Report {
                 break;
             };
             let is_larger = |rest: &Sizes| size(rest) > size(sizes);
-            let larger = remainders.values().filter(|rest| is_larger(rest)).count()
+            let larger_count = remainders.values().filter(|rest| is_larger(rest)).count()
                 - usize::from(is_larger(&before) && !is_larger(&(before - *sizes)));
-            if rows.items.len() + larger >= limit {
+            if rows.items.len() + larger_count >= limit {
                 break;
             }
             remainders.insert(name.slice_ref(directory), before - *sizes);
@@ -258,10 +258,10 @@ impl TopN {
     }
 
     fn into_sorted(self) -> Vec<NamedSizes> {
-        let named = |(name, sizes)| NamedSizes {
+        let to_named_sizes = |(name, sizes)| NamedSizes {
             name,
             sizes: Some(sizes),
         };
-        self.items.into_iter().map(named).collect()
+        self.items.into_iter().map(to_named_sizes).collect()
     }
 }

@@ -135,8 +135,8 @@ pub fn detect_downgrade(
 
 /// Returns the lowest version, or `None` if one is unknown or there are no members.
 fn lowest_version(members: impl IntoIterator<Item = Option<Version>>) -> Option<Version> {
-    let known: Option<Vec<Version>> = members.into_iter().collect();
-    known?.into_iter().min()
+    let versions: Option<Vec<Version>> = members.into_iter().collect();
+    versions?.into_iter().min()
 }
 
 #[cfg(test)]
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_version_table() {
+    fn cluster_version_is_raised_to_the_lowest_member_version() {
         // (current version, member versions, expected result)
         type Case<'a> = (Option<&'a str>, &'a [Option<&'a str>], Option<&'a str>);
         let cases: &[Case<'_>] = &[
@@ -183,10 +183,10 @@ mod tests {
             (Some("3.6.0"), &[Some("3.5.1"), Some("3.6.0")], None),
             (Some("3.6.0"), &[Some("4.0.0")], None),
         ];
-        for (current, members, outcome) in cases {
+        for (current, members, expected) in cases {
             let members = members.iter().map(|member| member.map(v));
-            let decided = decide_cluster_version(current.map(v), members, None).unwrap();
-            assert_eq!(decided, outcome.map(v), "{current:?}");
+            let actual = decide_cluster_version(current.map(v), members, None).unwrap();
+            assert_eq!(actual, expected.map(v), "{current:?}");
         }
     }
 

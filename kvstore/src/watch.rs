@@ -92,7 +92,7 @@ const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream
 ///
 /// - Wait for [`published`](Self::published), then call [`deliver`](Self::deliver) to send new events to synced
 ///   watchers, one step at a time. A thread that must not block should call [`try_deliver`](Self::try_deliver) first.
-/// - Wait for [`unsynced`](Self::behind), then call [`catch_up`](Self::catch_up) to read history for unsynced watchers.
+/// - Await [`wait_unsynced`](Self::wait_unsynced), then call [`catch_up`](Self::catch_up) for unsynced watchers.
 ///   This may block on disk I/O.
 ///
 /// Applying entries never waits for a watcher; it only signals the hub.
@@ -122,7 +122,7 @@ impl WatchHub {
             published: Signal::default(),
             unsynced,
         };
-        hub.published.mute(true);
+        hub.published.set_muted(true);
         WatchHub {
             inner: Arc::new(hub),
         }
@@ -140,8 +140,8 @@ impl WatchHub {
     }
 
     /// Sets the number of bytes that the watched events of large revisions may occupy together. A watcher waits while
-    /// there is no room for its next revision. If one revision exceeds the whole limit, the watchers with the largest
-    /// share of it are canceled with [`Content::Compacted`]. By default, there is no limit.
+    /// there is no capacity for its next revision. If one revision exceeds the entire limit, the watchers with the
+    /// largest share of it are canceled with [`Content::Compacted`]. By default, there is no limit.
     #[doc(hidden)]
     pub fn limit_revisions(&self, bytes: usize) {
         self.inner.registry.lock().limits.limit_revisions(bytes);
@@ -245,13 +245,13 @@ impl Hub {
             registry.release_head();
         }
         if is_idle != was_idle {
-            self.published.mute(is_idle);
+            self.published.set_muted(is_idle);
         }
         let has_unsynced = !registry.ready.is_empty();
         self.shared.metrics.set_watch_counts(
             registry.streams.len(),
             registry.watchers.len(),
-            registry.unsynced,
+            registry.unsynced_count,
         );
         drop(registry);
         if has_unsynced {
@@ -271,8 +271,8 @@ pub struct WatchStream {
 
 impl WatchStream {
     /// Creates a watcher. The stream then yields [`Content::Created`], or [`Content::Refused`] with a reason.
-    /// `check_permission` checks whether the client may read the range from `key` to `range_end`. If it returns an error, the
-    /// watcher is refused with that error as the reason.
+    /// `check_permission` checks whether the client may read the range from `key` to `range_end`. If it returns an
+    /// error, the watcher is rejected with that error as the reason.
     pub fn create(
         &self,
         request: WatchCreateRequest,
@@ -291,8 +291,8 @@ impl WatchStream {
         let mut is_created = false;
         let outcome = validate_create_request(&request, check_permission);
         self.hub.with_registry(|registry, keyspace, wakers| {
-            let delivered = registry.head_for(keyspace).delivered;
-            let revision = keyspace.current().max(delivered);
+            let delivered_revision = registry.head_for(keyspace).delivered;
+            let revision = keyspace.current().max(delivered_revision);
             let accepted = outcome.and_then(|interval| {
                 let id = registry.choose_id(self.key, request.watch_id);
                 id.map(|id| (id, interval))
@@ -385,7 +385,7 @@ impl WatchStream {
     pub async fn next_or_broken(&self) -> Option<Notification> {
         poll_fn(|context| match self.poll_next(context) {
             Poll::Pending if self.queue.is_broken() => Poll::Ready(None),
-            polled => polled.map(Some),
+            poll => poll.map(Some),
         })
         .await
     }
@@ -403,9 +403,9 @@ impl WatchStream {
     fn take(&self, waker: Option<&Waker>) -> Option<Notification> {
         let Dequeued {
             notification,
-            should_refill: refill,
+            should_refill,
         } = self.queue.take(waker);
-        if refill {
+        if should_refill {
             self.hub
                 .with_registry(|registry, _, _| registry.unblock(self.key));
         }

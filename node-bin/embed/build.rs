@@ -8,7 +8,7 @@ use std::{env, fs, path::Path, process::Command};
 /// Builds without git can set the commit in this environment variable.
 const COMMIT_ENV_VAR: &str = "NODE_BIN_COMMIT";
 /// Length of the abbreviated commit hash.
-const DIGITS: usize = 10;
+const SHORT_HASH_LEN: usize = 10;
 
 fn main() {
     println!("cargo::rerun-if-env-changed={COMMIT_ENV_VAR}");
@@ -35,7 +35,7 @@ fn commit_from_env() -> Option<String> {
 fn commit_from_package() -> Option<String> {
     let json = fs::read_to_string(".cargo_vcs_info.json").ok()?;
     let (_, rest) = json.split_once("\"sha1\"")?;
-    Some(rest.split('"').nth(1)?.get(..DIGITS)?.into())
+    Some(rest.split('"').nth(1)?.get(..SHORT_HASH_LEN)?.into())
 }
 
 fn commit_from_git() -> Option<String> {
@@ -46,7 +46,7 @@ fn commit_from_git() -> Option<String> {
     if !is_in_own_clone {
         return None;
     }
-    let commit = rev_parse(&["HEAD"])?.get(..DIGITS)?.into();
+    let commit = rev_parse(&["HEAD"])?.get(..SHORT_HASH_LEN)?.into();
     for name in ["HEAD", "refs/heads", "reftable"] {
         let path = rev_parse(&["--git-path", name])?;
         // Cargo would rerun this script on every build if the path did not exist.

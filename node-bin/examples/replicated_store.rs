@@ -40,8 +40,8 @@ pub(crate) async fn run(arguments: &[String]) -> AppResult<()> {
     // All layers use the global recorder by default.
     let metrics = PrometheusBuilder::new().install_recorder()?;
     let raft = RaftRuntime::start(true)?;
-    let starting = start(MemberId(id.parse()?), dir.into(), members.to_vec());
-    let (node, reader) = raft.handle().spawn(starting).await??;
+    let startup = start(MemberId(id.parse()?), dir.into(), members.to_vec());
+    let (node, reader) = raft.handle().spawn(startup).await??;
 
     let write_node = node.clone();
     let read_node = node.clone();
@@ -167,8 +167,8 @@ impl StateMachine for StoreStateMachine {
         ConfChangeVerdict { accepted, response }
     }
     fn set_conf_state(&mut self, index: u64, term: u64, state: ConfState) {
-        let stored = self.store.set_conf_state(index, term, &state);
-        stored.expect("storing the members");
+        let result = self.store.set_conf_state(index, term, &state);
+        result.expect("storing the members");
     }
     fn publish(&mut self) {
         self.store.publish().expect("publishing entries");
@@ -191,8 +191,8 @@ impl StateMachine for StoreStateMachine {
     }
     fn install(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
         let file = self.snap_dir.join(SnapDir::file_name(snapshot.index()));
-        let installed = (self.store).install(&file, &snapshot.metadata.clone().unwrap_or_default());
-        installed.map_err(|error| SnapshotError::new("installing", error))
+        let result = (self.store).install(&file, &snapshot.metadata.clone().unwrap_or_default());
+        result.map_err(|error| SnapshotError::new("installing", error))
     }
 }
 

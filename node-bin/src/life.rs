@@ -10,8 +10,8 @@ use node_embed::{PeerNetwork, internal::Running};
 /// Runs the member, restarting it as needed, until `signal` resolves with a signal name or the member terminates
 /// permanently.
 ///
-/// `network` is called each time the peer port is opened. `companion` is a companion task that runs concurrently with the
-/// member, and is started again after each restart.
+/// `network` is called each time the peer port is opened. `companion` creates a task that runs concurrently with the
+/// member, and is called again after each restart.
 pub async fn live(
     config: Config,
     network: impl Fn() -> PeerNetwork,

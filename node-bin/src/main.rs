@@ -32,7 +32,7 @@ fn main() -> ExitCode {
 fn run_binary() -> ExitCode {
     let mut args: Vec<_> = env::args_os().collect();
     // Containers often repeat the program name after the image's entry point, as in `run IMAGE /usr/local/bin/etcd`.
-    let repeats_name = (args.get(1)).is_some_and(|first| node_tools::names_program(first, "etcd"));
+    let repeats_name = (args.get(1)).is_some_and(|first| node_tools::is_binary_name(first, "etcd"));
     if repeats_name {
         args.remove(1);
     }
@@ -100,11 +100,11 @@ async fn run(config: Config) -> ExitCode {
         Ok(signal) => signal,
         Err(error) => return report_fatal("cannot install signal handlers", error),
     };
-    let lifecycle = life::live(config, PeerNetwork::default, signal, |running| {
+    let process = life::live(config, PeerNetwork::default, signal, |running| {
         Box::pin(notify::when_ready(running))
     });
     let _purge_task = AbortOnDropHandle::new(tokio::spawn(allocator::return_freed_memory()));
-    let Err(error) = lifecycle.await else {
+    let Err(error) = process.await else {
         return ExitCode::SUCCESS;
     };
     let (reason, help) = explain(&error);
@@ -133,7 +133,7 @@ async fn run(config: Config) -> ExitCode {
 
 /// Returns the reason for a failure and a hint, such that the two do not give competing advice.
 fn explain(failure: &Failure) -> (String, Option<&'static str>) {
-    // Two layers each say that the file is damaged. Their wording is fixed, because gRPC statuses include it.
+    // Two layers each report that the file is corrupt. Their wording is fixed, because gRPC statuses include it.
     let reason = failure.to_string().replace(
         "the file is damaged: the database file",
         "the database file",

@@ -63,9 +63,9 @@ impl GapTracker {
 impl GapMeter {
     fn in_front_of(peer_port: u16) -> GapMeter {
         let tracker = Arc::new(Mutex::new(GapTracker::new()));
-        let shared = Arc::clone(&tracker);
+        let shared_tracker = Arc::clone(&tracker);
         let gate = move |_| {
-            let tracker = Arc::clone(&shared);
+            let tracker = Arc::clone(&shared_tracker);
             let is_watched = Cell::new(false);
             async move |step: Step<'_>| {
                 match step {
@@ -150,7 +150,7 @@ impl Load {
         }
     }
 
-    /// Sends all requests at once and waits for the results.
+    /// Sends all requests concurrently and waits for the results.
     async fn send(&self, port: u16) {
         let mut rpcs = tokio::task::JoinSet::new();
         for _ in 0..self.count.min(CONNECTIONS) {
@@ -208,7 +208,7 @@ const DATASET: (usize, usize) = (5_000, 1_000);
 fn loads() -> Vec<Load> {
     const TXN: &str = "/etcdserverpb.KV/Txn";
     const RANGE: &str = "/etcdserverpb.KV/Range";
-    let by_value = RangeRequest {
+    let sorted_range = RangeRequest {
         sort_target: 4,
         sort_order: 2,
         ..range_all_keys()
@@ -221,11 +221,11 @@ fn loads() -> Vec<Load> {
             .collect(),
         is_learner: true,
     };
-    let too_large = nested_txn(40, 20);
+    let oversized_txn = nested_txn(40, 20);
     // Above the request limit, but below the message limit.
-    assert!((1_572_865..=2_097_152).contains(&too_large.encoded_len()));
+    assert!((1_572_865..=2_097_152).contains(&oversized_txn.encoded_len()));
     vec![
-        Load::new("txns that are too large", TXN, &too_large, 2),
+        Load::new("txns that are too large", TXN, &oversized_txn, 2),
         Load::new("deep txns", TXN, &nested_txn(40, 13), 2),
         Load::new("large txns", TXN, &nested_txn(40, 7), 30),
         Load::new("small txns", TXN, &nested_txn(40, 3), 300),
@@ -243,7 +243,7 @@ fn loads() -> Vec<Load> {
         ),
         Load::new("large reads of one key", RANGE, &large_read, 40),
         Load::new("ranges", RANGE, &range_all_keys(), 20),
-        Load::new("sorted ranges", RANGE, &by_value, 20),
+        Load::new("sorted ranges", RANGE, &sorted_range, 20),
         Load::new("txns of ranges", TXN, &ranges, 5),
         Load::new(
             "txns of large values",
@@ -271,17 +271,18 @@ fn spawn(
     index: usize,
     data_dir: &std::path::Path,
     ports: [Ports; 2],
-    relays: &[GapMeter; 2],
+    gap_meters: &[GapMeter; 2],
 ) -> MemberProcess {
     let mut command = command(
         &format!("n{index}"),
         &data_dir.join(index.to_string()),
         ports[index],
     );
-    let peers = [0, 1].map(|index: usize| format!("n{index}={}", url(relays[index].relay.port)));
+    let peers =
+        [0, 1].map(|index: usize| format!("n{index}={}", url(gap_meters[index].relay.port)));
     command.args([
         "--initial-advertise-peer-urls",
-        &url(relays[index].relay.port),
+        &url(gap_meters[index].relay.port),
     ]);
     command.args(["--initial-cluster", &peers.join(",")]);
     command.arg(format!("--heartbeat-interval={HEARTBEAT_MS}"));
@@ -294,8 +295,8 @@ fn spawn(
 fn no_request_delays_heartbeats() {
     let data_dir = tempfile::tempdir().unwrap();
     let ports = [Ports::free(), Ports::free()];
-    let relays = ports.map(|ports| GapMeter::in_front_of(ports.peer));
-    let members = [0, 1].map(|index| spawn(index, data_dir.path(), ports, &relays));
+    let gap_meters = ports.map(|ports| GapMeter::in_front_of(ports.peer));
+    let members = [0, 1].map(|index| spawn(index, data_dir.path(), ports, &gap_meters));
     members.iter().for_each(MemberProcess::wait_healthy);
     let leader = usize::from(members[1].is_leader());
     let port = ports[leader].client;
@@ -314,7 +315,7 @@ fn no_request_delays_heartbeats() {
 
     let mut failures = Vec::new();
     for load in loads() {
-        let attempt = |_| relays[leader].max_gap_during(|| runtime.block_on(load.send(port)));
+        let attempt = |_| gap_meters[leader].max_gap_during(|| runtime.block_on(load.send(port)));
         let mut attempts = (0..ATTEMPTS).map(attempt);
         let mut gaps = Vec::new();
         while gaps.last().is_none_or(|gap| *gap > GAP_MAX) {

@@ -139,8 +139,8 @@ fn check_envelope(message: &Message, kind: MessageType, view: &View<'_>) -> Resu
         return Err(DropReason::NotForUs);
     }
     // A member may forward our own proposal back to us, if we became leader in the meantime.
-    let from_self = message.from == view.id.0 && kind != MessageType::Propose;
-    if message.from == 0 || from_self {
+    let is_from_self = message.from == view.id.0 && kind != MessageType::Propose;
+    if message.from == 0 || is_from_self {
         return Err(DropReason::InvalidSender);
     }
     if (view.is_removed)(MemberId(message.from)) {
@@ -158,8 +158,8 @@ fn check_envelope(message: &Message, kind: MessageType, view: &View<'_>) -> Resu
     }
     // raft-rs cannot forward a proposal or a read that carries a term. It treats any other message without a term as a
     // local message.
-    let without_term = matches!(kind, MessageType::Propose | MessageType::ReadIndex);
-    if (message.term == 0) != without_term {
+    let must_omit_term = matches!(kind, MessageType::Propose | MessageType::ReadIndex);
+    if (message.term == 0) != must_omit_term {
         return Err(DropReason::InvalidTerm);
     }
     Ok(())

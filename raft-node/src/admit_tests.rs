@@ -76,18 +76,18 @@ fn proposal(entries: Vec<Entry>) -> Message {
     }
 }
 
-fn check(rows: Vec<(&str, Message, Result<MessageType, DropReason>)>, is_leader: bool) {
-    for (name, message, expected) in rows {
+fn check_cases(cases: Vec<(&str, Message, Result<MessageType, DropReason>)>, is_leader: bool) {
+    for (name, message, expected) in cases {
         assert_eq!(run_admit(&message, is_leader, None), expected, "{name}");
     }
 }
 
 #[test]
-fn envelope_rules() {
+fn sender_recipient_type_and_term_are_validated() {
     use DropReason as D;
     use MessageType as T;
     let heartbeat = || message(T::Heartbeat);
-    check(
+    check_cases(
         vec![
             ("plain", heartbeat(), Ok(T::Heartbeat)),
             (
@@ -160,7 +160,7 @@ fn envelope_rules() {
         ],
         false,
     );
-    check(
+    check_cases(
         vec![(
             "transfer",
             message(T::TransferLeader),
@@ -171,12 +171,12 @@ fn envelope_rules() {
 }
 
 #[test]
-fn append_rules() {
+fn appends_with_invalid_or_conflicting_entries_are_dropped() {
     use DropReason as D;
     let ok = Ok(MessageType::Append);
     let mut conf_change = append_with_entry_type(1, b"");
     conf_change.entries[0].data = ConfChange::default().encode_gogo();
-    check(
+    check_cases(
         vec![
             ("extends", append(10, 5, &[(11, 5), (12, 5)]), ok),
             ("empty", append(10, 5, &[]), ok),
@@ -267,7 +267,7 @@ fn append_rules() {
 }
 
 #[test]
-fn commit_rules() {
+fn commits_and_acks_beyond_the_log_are_dropped() {
     use DropReason as D;
     use MessageType as T;
     let heartbeat = |commit, term| Message {
@@ -281,7 +281,7 @@ fn commit_rules() {
         term,
         ..message(T::AppendResponse)
     };
-    check(
+    check_cases(
         vec![
             ("last", heartbeat(10, 5), Ok(T::Heartbeat)),
             ("beyond", heartbeat(11, 5), Err(D::LogLost)),
@@ -291,7 +291,7 @@ fn commit_rules() {
         ],
         false,
     );
-    check(
+    check_cases(
         vec![
             ("ack of the last", ack(10, false, 5), Ok(T::AppendResponse)),
             ("ack beyond", ack(11, false, 5), Err(D::AheadOfLog)),
@@ -307,18 +307,18 @@ fn commit_rules() {
 }
 
 #[test]
-fn snapshot_rules() {
+fn snapshots_with_invalid_metadata_are_dropped() {
     use DropReason as D;
     let ok = Ok(MessageType::Snapshot);
     let joint = Some(ConfState {
         voters_outgoing: vec![1],
         ..voters(&[1, 2], &[]).unwrap_or_default()
     });
-    let leaving = Some(ConfState {
+    let auto_leave_state = Some(ConfState {
         auto_leave: true,
         ..voters(&[1, 2], &[]).unwrap_or_default()
     });
-    check(
+    check_cases(
         vec![
             ("plain", snapshot_message(20, 5, voters(&[1, 2], &[3])), ok),
             (
@@ -378,7 +378,7 @@ fn snapshot_rules() {
             ),
             (
                 "leaving",
-                snapshot_message(20, 5, leaving),
+                snapshot_message(20, 5, auto_leave_state),
                 Err(D::InvalidSnapshot),
             ),
             (
@@ -392,7 +392,7 @@ fn snapshot_rules() {
 }
 
 #[test]
-fn proposal_and_read_rules() {
+fn malformed_proposals_and_read_index_messages_are_dropped() {
     use DropReason as D;
     use MessageType as T;
     let change = Entry {
@@ -409,12 +409,12 @@ fn proposal_and_read_rules() {
         entries,
         ..message(T::ReadIndex)
     };
-    let oversized = raftpb::proposal(vec![0; 1025]);
+    let oversized_entry = raftpb::proposal(vec![0; 1025]);
     let response = |entries| Message {
         entries,
         ..message(T::ReadIndexResponse)
     };
-    check(
+    check_cases(
         vec![
             ("proposal", proposal(vec![entry(0, 0)]), Ok(T::Propose)),
             (
@@ -457,7 +457,7 @@ fn proposal_and_read_rules() {
             ),
             (
                 "read with a long context",
-                read(vec![oversized]),
+                read(vec![oversized_entry]),
                 Err(D::InvalidRead),
             ),
             (
@@ -477,6 +477,6 @@ fn proposal_and_read_rules() {
         ],
         true,
     );
-    let rejected = run_admit(&proposal(vec![entry(0, 0)]), true, Some(D::ApplyBacklog));
-    assert_eq!(rejected, Err(D::ApplyBacklog));
+    let result = run_admit(&proposal(vec![entry(0, 0)]), true, Some(D::ApplyBacklog));
+    assert_eq!(result, Err(D::ApplyBacklog));
 }

@@ -27,8 +27,8 @@ pub(crate) fn retain_newest(messages: &mut Vec<Message>) {
         is_needed
     };
     let reversed = messages.iter().rev();
-    let mut keep: Vec<bool> = reversed.map(|m| !is_response(m) || is_needed(m)).collect();
-    messages.retain(|_| keep.pop().unwrap_or(true));
+    let mut keep_flags: Vec<bool> = reversed.map(|m| !is_response(m) || is_needed(m)).collect();
+    messages.retain(|_| keep_flags.pop().unwrap_or(true));
 }
 
 #[cfg(test)]
@@ -44,7 +44,7 @@ mod tests {
         }
     }
 
-    fn run(mut messages: Vec<Message>) -> Vec<Message> {
+    fn coalesce(mut messages: Vec<Message>) -> Vec<Message> {
         retain_newest(&mut messages);
         messages
     }
@@ -56,7 +56,7 @@ mod tests {
             reject: true,
             ..message(T::AppendResponse, 2, 3)
         };
-        let remaining = run(vec![
+        let remaining = coalesce(vec![
             reject,
             message(T::AppendResponse, 2, 4),
             message(T::HeartbeatResponse, 2, 0),
@@ -75,7 +75,7 @@ mod tests {
     #[test]
     fn an_older_response_that_acknowledges_more_is_kept() {
         use MessageType as T;
-        let remaining = run(vec![
+        let remaining = coalesce(vec![
             message(T::AppendResponse, 2, 7),
             message(T::AppendResponse, 2, 10),
             message(T::AppendResponse, 2, 4),

@@ -33,7 +33,8 @@ use crate::{
     shared::Shared,
 };
 
-/// The size of an image is compared with the entries that a follower is missing, so it must include the recent ones.
+/// Number of applied bytes after which the snapshot image is measured again. Its size is compared with the entries that
+/// a follower is missing, so it must include the recent ones.
 const MEASURE_INTERVAL_BYTES: usize = 1 << 20;
 
 /// Interval at which to poll a state machine that has no capacity for late entries.
@@ -47,7 +48,7 @@ pub(crate) struct ApplyLoop<S: StateMachine, T> {
     pub mailbox: Arc<Mailbox<ApplyTask>>,
     /// The last known result of [`StateMachine::image_bytes`], or 0.
     pub image_bytes: Arc<AtomicU64>,
-    /// Size of the entries that were applied since then.
+    /// Size of the entries that were applied since `image_bytes` was last measured.
     unmeasured_bytes: usize,
     machine: S,
     transport: Arc<T>,
@@ -345,9 +346,9 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         };
         let index = snapshot.index();
         let metadata = snapshot.metadata.as_ref();
-        let members = metadata.and_then(|m| m.conf_state.as_ref());
+        let conf_state = metadata.and_then(|m| m.conf_state.as_ref());
         let includes_recipient =
-            members.is_some_and(|s| s.voters.contains(&to.0) || s.learners.contains(&to.0));
+            conf_state.is_some_and(|s| s.voters.contains(&to.0) || s.learners.contains(&to.0));
         // A new member rejects a snapshot whose configuration does not include it.
         if index < requested_index || !includes_recipient {
             // Warn only once, because raft retries several times per second.

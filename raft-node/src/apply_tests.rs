@@ -133,7 +133,7 @@ impl Harness {
         self.apply.run_once().expect("sound");
         let mut batch = Batch::default();
         self.shared.inbox.take(&mut batch);
-        let report = |event| match event {
+        let format_event = |event| match event {
             Event::Applied { index, bytes } => format!("applied {index}, {bytes} bytes"),
             Event::ConfChange(change) => format!("change of {}", change.node_id),
             Event::SnapshotTaken(snapshot) => format!("taken {:?}", snapshot.map(|s| s.index())),
@@ -141,7 +141,7 @@ impl Harness {
             Event::SnapshotReport { to, ok } => format!("sent to {to}: {ok}"),
             other => panic!("{other:?}"),
         };
-        batch.events.into_iter().map(report).collect()
+        batch.events.into_iter().map(format_event).collect()
     }
 }
 
@@ -188,14 +188,14 @@ fn a_conf_change_waits_for_raft_between_two_batches() {
     ];
     let reports = harness.run([entries(batch)]);
     assert_eq!(reports, ["applied 1, 0 bytes", "change of 4"]);
-    let mut first = shared.waiters.register(7).expect("free");
+    let mut first_waiter = shared.waiters.register(7).expect("free");
     assert!(harness.run([]).is_empty(), "raft has not answered");
-    assert!(first.response_rx.try_recv().is_err());
+    assert!(first_waiter.response_rx.try_recv().is_err());
     // Each change is published before the next one. A rejected change has no effect in raft.
     let reports = harness.run([conf_state(&[1, 4])]);
     assert_eq!(reports, ["applied 2, 0 bytes", "change of 0"]);
-    assert_eq!(first.response_rx.try_recv(), Ok(Ok(2)));
-    drop(first);
+    assert_eq!(first_waiter.response_rx.try_recv(), Ok(Ok(2)));
+    drop(first_waiter);
     let waiters = [7, 1].map(|id| shared.waiters.register(id).expect("free"));
     assert_eq!(harness.run([conf_state(&[1, 4])]), ["applied 4, 10 bytes"]);
     let results = waiters.map(|mut waiter| waiter.response_rx.try_recv());

@@ -1,5 +1,5 @@
-//! Checks Raft's invariants directly, for the simulators. A broken invariant shows in every run that reaches it, whereas
-//! a wrong response needs several more coincidences.
+//! Checks Raft's invariants directly, for the simulators. A broken invariant is detected in every run that reaches it,
+//! whereas it takes several more coincidences for a client to see a wrong response.
 //!
 //! Invariants:
 //!
@@ -58,8 +58,8 @@ pub struct Audit {
 }
 
 impl Audit {
-    /// Checks one step. `process` tells members with the same ID apart, and `disk` returns the disk that has a member's
-    /// directory.
+    /// Checks one step. `process` distinguishes members with the same ID, and `disk` returns the disk that holds a
+    /// member's directory.
     pub fn check(
         &mut self,
         process: u64,
@@ -103,12 +103,12 @@ impl Audit {
 /// Checks that no proposed change follows a change that this member would ignore in an election.
 fn check_configuration(status: &Status, log: &Log) -> CheckResult {
     // Raft starts no campaign before it has applied the committed changes.
-    let effective = match status.role {
+    let effective_index = match status.role {
         Role::PreCandidate | Role::Candidate => status.applied,
         Role::Follower | Role::Leader => status.committed,
     };
     let mut changes = log
-        .after(effective)
+        .after(effective_index)
         .filter(|entry| entry.get_entry_type() == EntryType::EntryConfChange);
     if let Some(first) = changes.next()
         && let Some(second) = changes.find(|entry| has_request_id(&entry.data))

@@ -80,7 +80,8 @@ mod tests {
     #[test]
     fn bootstrap_entries_match_etcd() {
         // The first entry that etcd 3.4.23 and 3.5.30 write for a new cluster, without its context.
-        const HEAD: &[u8] = b"\x08\x00\x10\x00\x18\xe2\x99\xbc\xbc\xc8\xdd\xb0\xcb\x56\x22\x4c";
+        const ENTRY_PREFIX: &[u8] =
+            b"\x08\x00\x10\x00\x18\xe2\x99\xbc\xbc\xc8\xdd\xb0\xcb\x56\x22\x4c";
         let first = MemberId(6_239_388_654_910_770_402);
         let json =
             br#"{"id":6239388654910770402,"peerURLs":["http://127.0.0.1:41301"],"name":"n0"}"#;
@@ -90,7 +91,7 @@ mod tests {
             (first, Bytes::from_static(json)),
             (others[1], Bytes::from_static(b"{}")),
         ]);
-        assert_eq!(&entries[0].data[..], [HEAD, json].concat());
+        assert_eq!(&entries[0].data[..], [ENTRY_PREFIX, json].concat());
         assert_eq!((entries[0].index, entries[2].index), (1, 3));
         assert!(entries.iter().all(|e| e.term == 1 && e.entry_type == 1));
         let fields = (state.term, state.vote, state.commit);

@@ -119,15 +119,17 @@ mod tests {
         let corruption = || DurableLogError::from(wal.check_files().err()?).corruption();
         let mut names = disk.list(Path::new("wal")).unwrap();
         names.retain(|name| name.ends_with(".wal"));
-        let last = Path::new("wal").join(names.last().unwrap());
+        let last_segment = Path::new("wal").join(names.last().unwrap());
         let moved_path = Path::new("wal/aside");
-        disk.rename(&last, moved_path).unwrap();
+        disk.rename(&last_segment, moved_path).unwrap();
         assert_eq!(corruption(), Some(Corruption::Missing));
-        disk.create(&last).unwrap();
+        disk.create(&last_segment).unwrap();
         assert_eq!(corruption(), Some(Corruption::Missing));
-        disk.rename(moved_path, &last).unwrap();
+        disk.rename(moved_path, &last_segment).unwrap();
         assert_eq!(corruption(), None);
-        let file = disk.open(&last, crate::disk::Access::ReadWrite).unwrap();
+        let file = disk
+            .open(&last_segment, crate::disk::Access::ReadWrite)
+            .unwrap();
         file.truncate(0).unwrap();
         assert_eq!(corruption(), Some(Corruption::Missing));
     }
@@ -140,21 +142,21 @@ mod tests {
         assert_eq!(corruption(), None);
         drop(log);
 
-        let first = Path::new("wal/0000000000000000-0000000000000000.wal");
-        let file = disk.open(first, Access::ReadWrite).unwrap();
+        let first_segment = Path::new("wal/0000000000000000-0000000000000000.wal");
+        let file = disk.open(first_segment, Access::ReadWrite).unwrap();
         file.truncate(20).unwrap();
         assert_eq!(corruption(), Some(Corruption::Corrupt));
-        disk.remove(first).unwrap();
+        disk.remove(first_segment).unwrap();
         assert_eq!(corruption(), Some(Corruption::Missing));
     }
 
     #[test]
     fn classification_ignores_the_error_message() {
         let text = "the file is damaged, or doesn't exist";
-        let lost = DurableLogError::Lost(text.into());
-        assert_eq!(lost.corruption(), Some(Corruption::Mismatch));
-        let failed = StartError::from(crate::SnapshotError::new(text, text));
-        assert_eq!(failed.corruption(), None);
+        let lost_error = DurableLogError::Lost(text.into());
+        assert_eq!(lost_error.corruption(), Some(Corruption::Mismatch));
+        let start_error = StartError::from(crate::SnapshotError::new(text, text));
+        assert_eq!(start_error.corruption(), None);
         assert_eq!(Corruption::from_read_error(&io::Error::other(text)), None);
     }
 }

@@ -82,8 +82,9 @@ fn retain_leader_progress(raw_node: &mut RawNode<Log>) -> raft::Result<()> {
     };
     let (_, progress) = Changer::new(raft.prs()).simple(&[add])?;
     let next_index = raft.raft_log.last_index();
-    let unchanged = raft.prs().conf().clone();
-    raft.mut_prs().apply_conf(unchanged, progress, next_index);
+    let current_conf = raft.prs().conf().clone();
+    raft.mut_prs()
+        .apply_conf(current_conf, progress, next_index);
     Ok(())
 }
 
@@ -123,9 +124,9 @@ mod tests {
         }
         let without_learner = next_conf_state(&sole_voter, &change(ConfChangeType::RemoveNode, 2));
         assert_eq!(without_learner, state(&[1], &[]));
-        let one_left =
+        let one_voter_left =
             next_conf_state(&state(&[1, 2], &[]), &change(ConfChangeType::RemoveNode, 1));
-        assert_eq!(one_left, state(&[2], &[]));
+        assert_eq!(one_voter_left, state(&[2], &[]));
         // The first entries of a new cluster start from an empty configuration.
         let bootstrapped = next_conf_state(&state(&[], &[]), &change(ConfChangeType::AddNode, 1));
         assert_eq!(bootstrapped, state(&[1], &[]));

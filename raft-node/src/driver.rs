@@ -136,7 +136,7 @@ impl Driver {
         metrics: Arc<Metrics>,
     ) -> Result<Self, raft::Error> {
         let mut cx = Context::new(config, log, applied, is_removed, metrics)?;
-        commit_index::commit_proven(&mut cx);
+        commit_index::commit_proven_entries(&mut cx);
         let mut election = Election::new(cx.config.seed, cx.config.election_ticks);
         let nonce = election.nonce();
         election.restore_timeout(&mut cx.raw_node.raft);
@@ -228,7 +228,7 @@ impl Driver {
                     .on_written(cx, now, file, &mut self.persistence, catch_up);
             }
             Event::SnapshotSaved { index } => self.snapshots.on_saved(cx, now, index),
-            Event::WalRead(read) => self.snapshot_sender.catch_up.reads.finished(read),
+            Event::WalRead(read) => self.snapshot_sender.catch_up.reads.on_finished(read),
             Event::Unreachable(id) => self.flows.on_unreachable(cx, id.0),
             Event::ConnectionRefused(id) => {
                 self.snapshot_sender.catch_up.on_follower_exit(now, id);
@@ -239,8 +239,8 @@ impl Driver {
                 self.snapshot_sender.catch_up.on_snapshot_sent(to, index)
             }
             Event::SnapshotReport { to, ok } => {
-                let delivered = self.snapshot_sender.on_finished(cx, now, to, ok);
-                if cx.is_leader() && delivered == Some(cx.log().last_index()) {
+                let delivered_index = self.snapshot_sender.on_finished(cx, now, to, ok);
+                if cx.is_leader() && delivered_index == Some(cx.log().last_index()) {
                     // etcd does not advance its applied index when it installs a snapshot, so its reads wait for the next
                     // entry. If this one is dropped because of a transfer, the next leader appends its own.
                     let _ = append_as_leader(cx, vec![Default::default()], &mut self.commits);
@@ -347,7 +347,7 @@ impl Driver {
             cx: &self.cx,
             flows: &self.flows,
             voters: self.membership.voters(),
-            failed: self.step_down.failed_target(self.cx.term()),
+            failed_target: self.step_down.failed_target(self.cx.term()),
         }
     }
 
@@ -366,7 +366,7 @@ impl Driver {
         let cx = &mut self.cx;
         let new_health = self.monitor.tick(HealthInputs {
             reported_fault,
-            syncing: self.persistence.oldest_sync(),
+            syncing_ready: self.persistence.oldest_sync(),
             committed: self.leader_commit.index().max(cx.log().committed),
             applied: self.apply.index(),
             last_index: cx.leader().map(|_| cx.log().last_index()),
@@ -402,7 +402,7 @@ impl Driver {
         }
     }
 
-    /// Shows the current state to the simulators.
+    /// Reports the current state to the simulators' observer.
     pub(crate) fn observe(&self) {
         observe(self.cx.id(), || Step::Advanced {
             status: self.status(),
@@ -424,7 +424,7 @@ impl Driver {
     }
 
     /// Returns the number of committed entries that are not yet durable on this member.
-    pub(crate) fn unpersisted(&self) -> u64 {
+    pub(crate) fn unpersisted_count(&self) -> u64 {
         let log = self.cx.log();
         log.committed.saturating_sub(log.persisted)
     }
@@ -451,8 +451,9 @@ impl Driver {
     /// Usually it would not, and the wake-up can be skipped. A follower learns the commit index from a later message, and
     /// the leader's write tends to finish before any follower's, so it does not complete a quorum.
     pub(crate) fn awaits_disk(&self) -> bool {
-        let is_waiting =
-            self.unpersisted() > 0 || self.election.is_deferred() || self.membership.is_waiting();
+        let is_waiting = self.unpersisted_count() > 0
+            || self.election.is_deferred()
+            || self.membership.is_waiting();
         match self.cx.raw_node.raft.state {
             StateRole::Follower => is_waiting,
             StateRole::Leader => is_waiting || commits::depends_on_own_write(&self.cx),

@@ -265,7 +265,7 @@ impl DurableLog {
         let start = replay_start(&snapshot);
         let disk = options.disk.clone();
         let (wal, replay) = Wal::open_unrepaired(disk, &options.wal_dir, start, options.wal())
-            .map_err(|error| name_lost_snapshot(options, &snapshotter, error))?;
+            .map_err(|error| explain_lost_snapshot(options, &snapshotter, error))?;
         let contents = Contents {
             snapshot,
             hard_state: replay.hard_state,
@@ -325,8 +325,10 @@ impl DurableLog {
     fn committed(&self, applied: u64) -> (usize, ConfState) {
         let base = self.snapshot().and_then(|s| s.metadata.as_ref());
         let mut state = base.and_then(|m| m.conf_state.clone()).unwrap_or_default();
-        let stored = self.contents.hard_state.commit;
-        let committed = stored.max(applied).max(proven_commit(self.entries()));
+        let stored_commit = self.contents.hard_state.commit;
+        let committed = stored_commit
+            .max(applied)
+            .max(proven_commit(self.entries()));
         let mut count = 0;
         for entry in &self.contents.entries {
             // If this member is the only voter, every entry that it has stored is committed, even if the commit index
@@ -399,7 +401,7 @@ fn replay_start(snapshot: &Option<Snapshot>) -> Option<WalSnapshot> {
 }
 
 /// Turns a WAL error into one that names the unreadable snapshot file, if the log cannot be replayed without that file.
-fn name_lost_snapshot(
+fn explain_lost_snapshot(
     options: &DurableLogOptions,
     snapshotter: &Snapshotter,
     error: WalError,

@@ -87,8 +87,8 @@ macro_rules! fault_codes {
     ($($variant:ident = $code:literal,)*) => {
         impl Fault {
             /// Encodes a fault for storage in an atomic variable. 0 means no fault.
-            pub(crate) fn encode(trouble: Option<Fault>) -> u8 {
-                match trouble {
+            pub(crate) fn encode(fault: Option<Fault>) -> u8 {
+                match fault {
                     None => 0,
                     $(Some(Fault::$variant) => $code,)*
                 }
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_fault_survives_encoding() {
+    fn every_fault_round_trips_through_its_encoding() {
         let faults = Fault::ALL.iter().chain(&[Fault::Ended, Fault::Diverged]);
         for fault in faults.copied().map(Some).chain([None]) {
             assert_eq!(Fault::decode(Fault::encode(fault)), fault);

@@ -71,9 +71,9 @@ impl Inbox {
         let mut message = Some(message);
         loop {
             // Registered before the attempt, so that no notification is missed.
-            let freed = self.space_freed.notified();
+            let space_freed = self.space_freed.notified();
             match self.try_push_message(&mut message) {
-                Err(StepError::Full) => freed.await,
+                Err(StepError::Full) => space_freed.await,
                 result => return result,
             }
         }

@@ -124,8 +124,8 @@ impl Log {
     pub(crate) fn catch_up_from(&self, index: u64, entries_max: u64, bytes_max: u64) -> u64 {
         let mut bytes = 0;
         let mut retained = 0;
-        let before = index.min(self.last()).saturating_sub(self.base.0) as usize;
-        for entry in self.entries.range(..before).rev() {
+        let end_offset = index.min(self.last()).saturating_sub(self.base.0) as usize;
+        for entry in self.entries.range(..end_offset).rev() {
             bytes += entry_bytes(entry) as u64;
             if retained >= entries_max || bytes > bytes_max {
                 break;
@@ -190,13 +190,13 @@ impl Storage for Log {
         if high > self.last() + 1 || low > high {
             return Err(raft::Error::Store(StorageError::Unavailable));
         }
-        let max = max_size.into().unwrap_or(u64::MAX);
+        let max_bytes = max_size.into().unwrap_or(u64::MAX);
         let range = (low - self.first()) as usize..(high - self.first()) as usize;
         let mut bytes = 0;
         let mut entries = Vec::with_capacity(range.len().min(1024));
         for entry in self.entries.range(range) {
             bytes += entry_bytes(entry) as u64;
-            if bytes > max && !entries.is_empty() {
+            if bytes > max_bytes && !entries.is_empty() {
                 break;
             }
             entries.push(entry.clone());
@@ -257,22 +257,34 @@ mod tests {
         }
     }
 
-    fn log() -> Log {
+    fn sample_log() -> Log {
         let entries = (4..=8).map(|i| entry(i, 2, 100)).collect();
         Log::new((3, 1), entries, HardState::default(), ConfState::default())
     }
 
-    fn indexes(log: &Log, low: u64, high: u64, max: u64) -> Vec<u64> {
-        let entries = log.entries(low, high, max, GetEntriesContext::empty(false));
+    fn indexes(log: &Log, low: u64, high: u64, max_bytes: u64) -> Vec<u64> {
+        let entries = log.entries(low, high, max_bytes, GetEntriesContext::empty(false));
         entries.expect("in range").iter().map(|e| e.index).collect()
     }
 
     #[test]
     fn terms_are_known_from_the_base_to_the_end() {
-        let log = log();
+        let log = sample_log();
         let terms: Vec<_> = (2..=9).map(|i| log.term_at(i)).collect();
-        let two = Some(2);
-        assert_eq!(terms, [None, Some(1), two, two, two, two, two, None]);
+        let term_two = Some(2);
+        assert_eq!(
+            terms,
+            [
+                None,
+                Some(1),
+                term_two,
+                term_two,
+                term_two,
+                term_two,
+                term_two,
+                None
+            ]
+        );
         assert!(matches!(
             log.term(2),
             Err(raft::Error::Store(StorageError::Compacted))
@@ -285,7 +297,7 @@ mod tests {
 
     #[test]
     fn an_append_replaces_the_tail_and_rejects_gaps() {
-        let mut log = log();
+        let mut log = sample_log();
         log.append(&[entry(6, 3, 10), entry(7, 3, 10)])
             .expect("fits");
         assert_eq!((log.last(), log.term_at(6)), (7, Some(3)));
@@ -300,15 +312,15 @@ mod tests {
 
     #[test]
     fn reads_are_limited_in_bytes_but_never_empty() {
-        let log = log();
+        let log = sample_log();
         assert_eq!(indexes(&log, 4, 9, u64::MAX), [4, 5, 6, 7, 8]);
         assert_eq!(indexes(&log, 5, 9, 2 * (ENTRY_BYTES as u64 + 100)), [5, 6]);
         assert_eq!(indexes(&log, 5, 9, 0), [5]);
     }
 
     #[test]
-    fn a_compaction_keeps_the_term_before_it() {
-        let mut log = log();
+    fn compaction_retains_the_term_of_the_last_compacted_entry() {
+        let mut log = sample_log();
         log.compact(6).expect("in range");
         assert_eq!(
             (log.first(), log.term_at(6), log.term_at(5)),
@@ -323,7 +335,7 @@ mod tests {
 
     #[test]
     fn a_compaction_shrinks_the_ring_buffer_after_a_burst() {
-        let mut log = log();
+        let mut log = sample_log();
         let burst: Vec<_> = (9..=10_000).map(|index| entry(index, 2, 0)).collect();
         log.append(&burst).expect("fits");
         log.compact(9990).expect("in range");
@@ -333,7 +345,7 @@ mod tests {
 
     #[test]
     fn the_catch_up_tail_is_limited_in_entries_and_bytes() {
-        let log = log();
+        let log = sample_log();
         assert_eq!(log.catch_up_from(8, 2, u64::MAX), 6);
         assert_eq!(log.catch_up_from(8, 100, 3 * (ENTRY_BYTES as u64 + 100)), 5);
         assert_eq!(log.catch_up_from(8, 100, 10), 8);

@@ -60,7 +60,7 @@ pub struct Node<R> {
 struct Inner<R> {
     shared: Arc<Shared<R>>,
     /// Taken by the first [`Node::stop`].
-    running: Mutex<Option<LoopHandles>>,
+    loop_handles: Mutex<Option<LoopHandles>>,
 }
 
 impl<R> Clone for Node<R> {
@@ -91,16 +91,19 @@ impl<R: Send + 'static> Node<R> {
         let runtime = Handle::try_current().map_err(|_| StartError::NoRuntime)?;
         let loops = assemble(config, storage, machine, transport, Duration::ZERO)?;
         let node = Node::new(loops.raft.shared().clone());
-        let running = threads::spawn(&runtime, loops)?;
-        *node.inner.running.lock() = Some(running);
+        let loop_handles = threads::spawn(&runtime, loops)?;
+        *node.inner.loop_handles.lock() = Some(loop_handles);
         Ok(node)
     }
 
     /// Creates a handle for loops that the caller runs itself.
     pub(crate) fn new(shared: Arc<Shared<R>>) -> Self {
-        let running = Mutex::new(None);
+        let loop_handles = Mutex::new(None);
         Node {
-            inner: Arc::new(Inner { shared, running }),
+            inner: Arc::new(Inner {
+                shared,
+                loop_handles,
+            }),
         }
     }
 
@@ -197,11 +200,14 @@ impl<R: Send + 'static> Node<R> {
     ) -> Result<R, ProposeError> {
         let shared = &self.inner.shared;
         shared.check_can_propose(space)?;
-        let full = || ProposeError::TooManyRequests;
-        let _permit = shared.proposals.try_reserve(1).ok_or_else(full)?;
+        let too_many_requests = || ProposeError::TooManyRequests;
+        let _permit = shared
+            .proposals
+            .try_reserve(1)
+            .ok_or_else(too_many_requests)?;
         // Add one byte so that empty entries also count against the budget.
         let bytes = shared.proposal_bytes.try_reserve(data.len() + 1);
-        let reservation = bytes.ok_or_else(full)?;
+        let reservation = bytes.ok_or_else(too_many_requests)?;
         let mut registration = shared.waiters.register(id)?;
         let proposal = Proposal {
             requester: registration.requester,
@@ -274,7 +280,7 @@ impl<R: Send + 'static> Node<R> {
     ///
     /// For a snapshot message, the snapshot body must already have been received.
     pub async fn step(&self, message: Message) -> Result<(), StepError> {
-        self.check(&message)?;
+        self.check_message(&message)?;
         self.inner.shared.inbox.push_message(message).await
     }
 
@@ -286,12 +292,12 @@ impl<R: Send + 'static> Node<R> {
     /// Like [`try_step`](Node::try_step), but takes the message only on success, so that the caller can retry.
     pub fn step_now(&self, message: &mut Option<Message>) -> Result<(), StepError> {
         if let Some(message) = message {
-            self.check(message)?;
+            self.check_message(message)?;
         }
         self.inner.shared.inbox.try_push_message(message)
     }
 
-    fn check(&self, message: &Message) -> Result<(), StepError> {
+    fn check_message(&self, message: &Message) -> Result<(), StepError> {
         let from = MemberId(message.from);
         if (self.inner.shared.is_removed)(from) {
             return Err(StepError::Removed(from));
@@ -311,7 +317,7 @@ impl<R: Send + 'static> Node<R> {
     /// After an [early election](Node::report_connection_refused), the transfer starts only once an election timeout has passed.
     pub async fn transfer_leadership(&self, to: MemberId) -> Result<(), TransferError> {
         let (reply, reply_rx) = oneshot::channel();
-        self.event(Event::Transfer { to, reply });
+        self.send_event(Event::Transfer { to, reply });
         reply_rx.await.unwrap_or(Err(TransferError::Stopped))
     }
 
@@ -323,13 +329,13 @@ impl<R: Send + 'static> Node<R> {
     pub async fn successor(&self, excluded: &[MemberId]) -> Option<MemberId> {
         let (reply, reply_rx) = oneshot::channel();
         let excluded = excluded.to_vec();
-        self.event(Event::Successor { excluded, reply });
+        self.send_event(Event::Successor { excluded, reply });
         reply_rx.await.unwrap_or_default()
     }
 
     /// Reports that messages to a member were lost.
     pub fn report_unreachable(&self, id: MemberId) {
-        self.event(Event::Unreachable(id));
+        self.send_event(Event::Unreachable(id));
     }
 
     /// Reports that a member has closed its connections and refuses new ones, so its process has probably exited.
@@ -338,12 +344,12 @@ impl<R: Send + 'static> Node<R> {
     /// requires [`NodeConfig::pre_vote`]. A false report is safe, and delays this member's requests until the leader's
     /// next message. See also [`StateMachine::elected_early`].
     pub fn report_connection_refused(&self, id: MemberId) {
-        self.event(Event::ConnectionRefused(id));
+        self.send_event(Event::ConnectionRefused(id));
     }
 
     /// Reports whether a snapshot reached a member.
     pub fn report_snapshot(&self, id: MemberId, ok: bool) {
-        self.event(Event::SnapshotReport { to: id, ok });
+        self.send_event(Event::SnapshotReport { to: id, ok });
     }
 
     /// Subscribes to this member's health. The value is at most one tick old.
@@ -400,7 +406,7 @@ impl<R: Send + 'static> Node<R> {
     /// Requests a snapshot that contains `index`. It is taken as soon as the state machine has made that entry
     /// durable.
     pub fn force_snapshot(&self, index: u64) {
-        self.event(Event::ForceSnapshot { index });
+        self.send_event(Event::ForceSnapshot { index });
     }
 
     /// Asks the log to free any disk space that it does not need. Call this when the state machine has run out of disk
@@ -410,14 +416,14 @@ impl<R: Send + 'static> Node<R> {
     /// configured to retain all segments. The node takes a new snapshot if that frees more space. For the next 30
     /// seconds, the log preallocates space in small steps.
     pub fn reclaim_space(&self) {
-        self.event(Event::ReclaimSpace);
+        self.send_event(Event::ReclaimSpace);
     }
 
     /// Advances the election timer by `ticks`, stopping at least one tick short of the minimum election timeout. Call
     /// this once a starting member has connected to its peers. For comparison, etcd advances its timer to two ticks
     /// before the timeout.
     pub fn advance_election(&self, ticks: usize) {
-        self.event(Event::AdvanceElection { ticks });
+        self.send_event(Event::AdvanceElection { ticks });
     }
 
     /// Returns the current status without waiting.
@@ -449,7 +455,7 @@ impl<R: Send + 'static> Node<R> {
     /// far. Empty after the node has stopped.
     pub async fn current_progress(&self) -> Vec<(MemberId, u64)> {
         let (reply, reply_rx) = oneshot::channel();
-        self.event(Event::Progress(reply));
+        self.send_event(Event::Progress(reply));
         reply_rx.await.unwrap_or_default()
     }
 
@@ -493,18 +499,18 @@ impl<R: Send + 'static> Node<R> {
     pub async fn stop(&self) {
         self.inner.shared.close();
         self.inner.shared.wait_stopped().await;
-        let Some(running) = self.inner.running.lock().take() else {
+        let Some(loop_handles) = self.inner.loop_handles.lock().take() else {
             return;
         };
         // The task reports its panics itself.
-        let _ = running.task.await;
-        for thread in running.threads {
+        let _ = loop_handles.task.await;
+        for thread in loop_handles.threads {
             // The thread has already finished its work, so this blocks only briefly.
             let _ = thread.join();
         }
     }
 
-    fn event(&self, event: Event) {
+    fn send_event(&self, event: Event) {
         self.inner.shared.inbox.push_event(event);
     }
 }

@@ -19,7 +19,7 @@ use crate::{
     mailbox::Mailbox,
     messages::{ApplyTask, Event, FileTask, WalTask},
     observation::{Step, observe},
-    shared::{Shared, Shutdown},
+    shared::{Shared, ShutdownGuard},
     transport::SendMessages,
     waiters::ReadWaiter,
 };
@@ -45,7 +45,7 @@ pub(crate) struct Wakeup {
 /// The raft loop, which has no clock or thread of its own. [`crate::threads`] runs it as a task, and the simulation
 /// runs it in virtual time.
 pub(crate) struct RaftLoop<R> {
-    shutdown: Arc<Shutdown<R>>,
+    shutdown: Arc<ShutdownGuard<R>>,
     driver: Driver,
     outputs: Outputs,
     batch: Batch,
@@ -59,7 +59,7 @@ pub(crate) struct RaftLoop<R> {
 impl<R> RaftLoop<R> {
     /// The first tick is due one tick after `now`.
     pub(crate) fn new(
-        shutdown: Arc<Shutdown<R>>,
+        shutdown: Arc<ShutdownGuard<R>>,
         driver: Driver,
         outputs: Outputs,
         tick: Duration,
@@ -84,9 +84,9 @@ impl<R> RaftLoop<R> {
     }
 
     pub(crate) fn next_wakeup(&self) -> Wakeup {
-        let due = self.driver.next_deadline();
+        let deadline = self.driver.next_deadline();
         Wakeup {
-            deadline: due.map_or(self.next_tick, |due| due.min(self.next_tick)),
+            deadline: deadline.map_or(self.next_tick, |deadline| deadline.min(self.next_tick)),
             awaits_disk: self.driver.awaits_disk(),
         }
     }
@@ -95,7 +95,7 @@ impl<R> RaftLoop<R> {
     pub(crate) fn run_once(&mut self, now: Duration) -> Wakeup {
         self.shutdown.shared().inbox.take(&mut self.batch);
         self.take_batch(now);
-        self.settle(now);
+        self.process_effects(now);
         if let Some(delay) = now.checked_sub(self.next_tick) {
             self.shared().metrics.tick_delay.record(delay.as_secs_f64());
             // Skip missed ticks, because replaying them could trigger an immediate election.
@@ -107,8 +107,8 @@ impl<R> RaftLoop<R> {
 
     /// Passes the remaining writes to the WAL loop.
     pub(crate) fn stop(&mut self) {
-        let mut last = self.driver.stop();
-        self.outputs.wal.push_all(&mut last.wal);
+        let mut effects = self.driver.stop();
+        self.outputs.wal.push_all(&mut effects.wal);
     }
 
     fn take_batch(&mut self, now: Duration) {
@@ -149,7 +149,7 @@ impl<R> RaftLoop<R> {
         for readers in self.tickets.values_mut() {
             readers.retain(ReadWaiter::is_waiting);
         }
-        self.settle(now);
+        self.process_effects(now);
         // Repeat this on every tick, because a request may have been admitted just before the health changed.
         if let Some(fault) = self.shared().behind() {
             self.shared().reject_pending_requests(fault);
@@ -157,7 +157,7 @@ impl<R> RaftLoop<R> {
     }
 
     /// Advances raft and carries out the resulting effects.
-    fn settle(&mut self, now: Duration) {
+    fn process_effects(&mut self, now: Duration) {
         let mut effects = self.driver.run_until_idle(now);
         self.publish();
         if let Some(leadership) = effects.leadership {
@@ -233,7 +233,7 @@ impl<R> RaftLoop<R> {
             .store(self.driver.holds_proposals(), Ordering::Relaxed);
         published
             .unpersisted
-            .store(self.driver.unpersisted(), Ordering::Relaxed);
+            .store(self.driver.unpersisted_count(), Ordering::Relaxed);
         published
             .committed
             .store(status.committed, Ordering::Relaxed);

@@ -172,10 +172,10 @@ pub(crate) fn recover<S: StateMachine>(
         let installed = machine.install(snapshot);
         installed
             .map_err(|error| StartError::from_snapshot_error(error, machine.install_damage()))?;
-        let reached = machine.applied().0;
-        if reached < base.0 {
+        let reached_index = machine.applied().0;
+        if reached_index < base.0 {
             let message = format!(
-                "the state machine only reached index {reached} after installing the snapshot"
+                "the state machine only reached index {reached_index} after installing the snapshot"
             );
             let action = format!("the snapshot at index {}", base.0);
             return Err(SnapshotError::new(action, message).into());

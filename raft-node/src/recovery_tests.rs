@@ -1,4 +1,4 @@
-//! Recovery from consistent and inconsistent combinations of a log and a state machine.
+//! Tests of recovery from consistent and inconsistent combinations of a log and a state machine.
 
 use testkit::raftpb::{self, voters};
 use transport_core::raftpb::{ConfChange, ConfState, Entry, Snapshot};
@@ -10,8 +10,8 @@ use crate::ConfChangeVerdict;
 struct FixedMachine {
     applied: (u64, u64),
     conf_state: Option<ConfState>,
-    /// The index that an installation reaches.
-    installs_to: u64,
+    /// The applied index after a snapshot is installed.
+    index_after_install: u64,
 }
 
 impl StateMachine for FixedMachine {
@@ -32,13 +32,13 @@ impl StateMachine for FixedMachine {
     }
     fn install(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
         let metadata = snapshot.metadata.clone().unwrap_or_default();
-        self.applied = (self.installs_to, metadata.term);
+        self.applied = (self.index_after_install, metadata.term);
         self.conf_state = metadata.conf_state;
         Ok(())
     }
 }
 
-/// A log with a snapshot at index `snapshot` (none at 0), and entries of the given terms after it.
+/// Returns a log with a snapshot at index `snapshot` (none if 0), followed by entries with the given terms.
 fn contents(snapshot: u64, terms: &[u64], term: u64, vote: u64, commit: u64) -> Contents {
     let entries = (snapshot + 1..).zip(terms);
     Contents {
@@ -58,7 +58,7 @@ fn machine_at(index: u64, term: u64) -> FixedMachine {
     }
 }
 
-/// Returns applied index, configuration and hard state (term, vote, commit).
+/// Runs recovery, and returns the applied index, the configuration and the hard state (term, vote, commit).
 fn start(
     contents: Contents,
     mut machine: FixedMachine,
@@ -105,13 +105,13 @@ fn raft_starts_at_the_state_machines_index() {
 #[test]
 fn a_snapshot_newer_than_the_state_machine_is_installed() {
     let machine = FixedMachine {
-        installs_to: 10,
+        index_after_install: 10,
         ..machine_at(4, 1)
     };
     let installed = start(contents(10, &[2], 2, 0, 10), machine);
     assert_eq!(installed.expect("sound"), (10, voters(&[1, 2]), [2, 0, 10]));
     let machine = FixedMachine {
-        installs_to: 9,
+        index_after_install: 9,
         ..machine_at(4, 1)
     };
     let failed = start(contents(10, &[2], 2, 0, 10), machine);
@@ -119,7 +119,7 @@ fn a_snapshot_newer_than_the_state_machine_is_installed() {
 }
 
 #[test]
-fn a_term_found_only_in_entries_has_no_vote() {
+fn a_term_recovered_from_the_entries_clears_the_vote() {
     let torn = start(contents(10, &[2, 5], 4, 3, 10), machine_at(10, 2));
     assert_eq!(torn.expect("sound").2, [5, 0, 10]);
 }

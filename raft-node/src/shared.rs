@@ -176,8 +176,8 @@ impl<R> Shared<R> {
             return Err(fault.into());
         }
         let applied = published.applied.load(Ordering::Relaxed);
-        let behind = self.applicable_index().saturating_sub(applied) > self.commit_gap_max;
-        if behind || published.backlogged.load(Ordering::Relaxed) {
+        let is_lagging = self.applicable_index().saturating_sub(applied) > self.commit_gap_max;
+        if is_lagging || published.backlogged.load(Ordering::Relaxed) {
             return Err(ProposeError::TooManyRequests);
         }
         Ok(())
@@ -191,9 +191,9 @@ impl<R> Shared<R> {
 
     /// Returns the number of log entries that are not yet applied.
     pub(crate) fn unapplied(&self) -> usize {
-        let last = self.published.last_index.load(Ordering::Relaxed);
+        let last_index = self.published.last_index.load(Ordering::Relaxed);
         let applied = self.published.applied.load(Ordering::Relaxed);
-        usize::try_from(last.saturating_sub(applied)).unwrap_or(usize::MAX)
+        usize::try_from(last_index.saturating_sub(applied)).unwrap_or(usize::MAX)
     }
 
     /// Returns whether at most one request is in flight, as far as this member knows. In that case, waiting for more
@@ -307,11 +307,11 @@ impl<R> Shared<R> {
 
 /// A shutdown guard held by every thread of a node. Dropping the last reference marks the node as stopped and fails all
 /// pending requests.
-pub(crate) struct Shutdown<R>(Arc<Shared<R>>);
+pub(crate) struct ShutdownGuard<R>(Arc<Shared<R>>);
 
-impl<R> Shutdown<R> {
+impl<R> ShutdownGuard<R> {
     pub(crate) fn new(shared: Arc<Shared<R>>) -> Self {
-        Shutdown(shared)
+        ShutdownGuard(shared)
     }
 
     pub(crate) fn shared(&self) -> &Arc<Shared<R>> {
@@ -319,7 +319,7 @@ impl<R> Shutdown<R> {
     }
 }
 
-impl<R> Drop for Shutdown<R> {
+impl<R> Drop for ShutdownGuard<R> {
     fn drop(&mut self) {
         self.0.fail_waiters();
         self.0.stopped.send_replace(true);
@@ -349,13 +349,13 @@ mod tests {
             })
             .into();
         let mut responses =
-            || -> Vec<_> { receivers.iter_mut().map(|w| w.try_recv().ok()).collect() };
+            || -> Vec<_> { receivers.iter_mut().map(|rx| rx.try_recv().ok()).collect() };
         assert_eq!(responses(), [None, None, None, None]);
         shared.advance_applied(5);
         assert_eq!(responses(), [Some(Ok(3)), Some(Ok(5)), Some(Ok(5)), None]);
-        let (waiter, mut late) = ReadWaiter::new(shared.reads.try_reserve(1).expect("space"));
+        let (waiter, mut late_rx) = ReadWaiter::new(shared.reads.try_reserve(1).expect("space"));
         shared.when_applied(4, vec![waiter]);
-        assert_eq!(late.try_recv(), Ok(Ok(4)));
+        assert_eq!(late_rx.try_recv(), Ok(Ok(4)));
         shared.fail_waiters();
         let closed = Err(TryRecvError::Closed);
         assert_eq!(receivers[3].try_recv(), closed, "the node has stopped");

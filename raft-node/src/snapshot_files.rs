@@ -23,7 +23,7 @@ use crate::{
     snap::{SnapError, Snapshotter},
 };
 
-const CANNOT_REMOVE: &str = "failed to remove old snapshot files; trying again later";
+const REMOVAL_FAILED_MESSAGE: &str = "failed to remove old snapshot files; trying again later";
 /// Number of consecutive write failures to tolerate for causes other than a full disk, such as running out of file
 /// descriptors.
 const FAILURES_MAX: u32 = 30;
@@ -54,8 +54,8 @@ impl<R> SnapshotFileLoop<R> {
                 FileTask::Release(index) => {
                     // A snapshot from the leader supersedes any file that could not be written.
                     self.report_full_disk(false);
-                    let released = self.snapshotter.release_dbs(index);
-                    warn_on_error(released, CANNOT_REMOVE);
+                    let result = self.snapshotter.release_dbs(index);
+                    warn_on_error(result, REMOVAL_FAILED_MESSAGE);
                 }
                 FileTask::ReadWal(mut read) => {
                     read.query.end = *self.shared.log_end.lock();
@@ -64,8 +64,8 @@ impl<R> SnapshotFileLoop<R> {
                     self.shared.inbox.push_event(Event::WalRead(read));
                 }
                 FileTask::Purge(index) => {
-                    let purged = self.snapshotter.purge_up_to(index, self.snapshots_max);
-                    warn_on_error(purged, CANNOT_REMOVE);
+                    let result = self.snapshotter.purge_up_to(index, self.snapshots_max);
+                    warn_on_error(result, REMOVAL_FAILED_MESSAGE);
                 }
             }
         }

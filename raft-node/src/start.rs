@@ -10,7 +10,7 @@ use crate::{
     observation::{Step, observe},
     raft_loop::{Outputs, RaftLoop},
     recovery::{InitialState, check, recover},
-    shared::{Shared, Shutdown},
+    shared::{Shared, ShutdownGuard},
     snapshot_files::SnapshotFileLoop,
     transport::{IsRemoved, SendMessages},
     wal::Metadata,
@@ -24,7 +24,7 @@ pub(crate) struct Loops<S: StateMachine, T> {
     pub apply: ApplyLoop<S, T>,
     pub files: SnapshotFileLoop<S::Response>,
     /// The node counts as stopped once the last reference is dropped.
-    pub shutdown: Arc<Shutdown<S::Response>>,
+    pub shutdown: Arc<ShutdownGuard<S::Response>>,
 }
 
 /// Recovers the log and the state machine, and wires up the loops. The raft loop's clock starts at `now`.
@@ -51,15 +51,15 @@ pub(crate) fn assemble<S: StateMachine, T: Transport<S::Image>>(
     let log_end = (log.term_at(log.last()).unwrap_or_default(), log.last());
 
     let sender = transport.clone();
-    let removals = transport.clone();
+    let removal_transport = transport.clone();
     let send: SendMessages = Arc::new(move |messages| {
         observe(expected.node_id, || Step::Sending(&messages));
         sender.send(messages);
     });
-    let is_removed: IsRemoved = Arc::new(move |id| removals.is_removed(id));
+    let is_removed: IsRemoved = Arc::new(move |id| removal_transport.is_removed(id));
     let shared = Arc::new(Shared::new(&config, is_removed.clone()));
     shared.advance_applied(machine.applied().0);
-    let shutdown = Arc::new(Shutdown::new(shared.clone()));
+    let shutdown = Arc::new(ShutdownGuard::new(shared.clone()));
 
     let tick = config.tick;
     let durable = match machine.is_saved_by_snapshots() {

@@ -24,8 +24,8 @@ use tokio::{
 };
 
 use crate::{
-    FatalError, StateMachine, Transport, inbox::InboxPoll, raft_loop::RaftLoop, shared::Shutdown,
-    start::Loops, yielding::YieldPolicy,
+    FatalError, StateMachine, Transport, inbox::InboxPoll, raft_loop::RaftLoop,
+    shared::ShutdownGuard, start::Loops, yielding::YieldPolicy,
 };
 
 /// Minimum number of unapplied entries plus pending reads at which the raft loop yields the CPU before an iteration.
@@ -85,7 +85,7 @@ pub(crate) fn spawn<S: StateMachine, T: Transport<S::Image>>(
 /// stopped.
 fn spawn_guarded<R: Send + 'static>(
     name: &'static str,
-    shutdown: &Arc<Shutdown<R>>,
+    shutdown: &Arc<ShutdownGuard<R>>,
     body: impl FnOnce() -> Result<(), FatalError> + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
     let shutdown = shutdown.clone();
@@ -141,9 +141,9 @@ async fn run<R>(mut raft: RaftLoop<R>) {
         }
         // Never postpone a pending timer. Moving a deadline earlier costs a system call, and a leader sets an early
         // deadline on every commit. The timer may therefore fire too early, which only costs one extra iteration.
-        let due = epoch + wakeup.deadline;
-        if due < timer.deadline() || timer.is_elapsed() {
-            timer.as_mut().reset(due);
+        let deadline = epoch + wakeup.deadline;
+        if deadline < timer.deadline() || timer.is_elapsed() {
+            timer.as_mut().reset(deadline);
         }
     }
     raft.stop();

@@ -89,7 +89,7 @@ impl<R> WalLoop<R> {
     pub(crate) fn run_once(&mut self) -> Result<(), DurableLogError> {
         self.mailbox.take(&mut self.tasks);
         failpoint!("raftBeforeSave");
-        let durable = persist(&mut self.store, &mut self.tasks).or_else(|error| {
+        let persisted = persist(&mut self.store, &mut self.tasks).or_else(|error| {
             // Creating a segment fails if the directory was deleted. Report the deletion as the root cause.
             self.store.wal.check_files()?;
             Err(error)
@@ -100,14 +100,14 @@ impl<R> WalLoop<R> {
             self.report_full_disk();
             self.mailbox.put_back(&mut self.tasks);
         }
-        if !durable.messages.is_empty() {
+        if !persisted.messages.is_empty() {
             failpoint!("raftBeforeFollowerSend");
-            (self.send)(durable.messages);
+            (self.send)(persisted.messages);
         }
-        for index in durable.snapshots {
+        for index in persisted.snapshots {
             self.shared.inbox.push_event(Event::SnapshotSaved { index });
         }
-        if let Some(number) = durable.number {
+        if let Some(number) = persisted.number {
             self.shared.inbox.push_event(Event::Persisted { number });
         }
         Ok(())
@@ -149,7 +149,7 @@ fn persist(
     store: &mut LogStore,
     tasks: &mut Vec<WalTask>,
 ) -> Result<PersistedBatch, DurableLogError> {
-    let mut durable = PersistedBatch::default();
+    let mut persisted = PersistedBatch::default();
     let mut sync = false;
     let mut newest_snapshot = None;
     let mut deferred = Vec::new();
@@ -164,12 +164,12 @@ fn persist(
                 sync |= job.sync;
                 let received = job.snapshot.as_ref().and_then(|s| s.metadata.as_ref());
                 newest_snapshot = newest_snapshot.max(received.map(|m| m.index));
-                durable.number = Some(job.number);
-                durable.messages.extend(job.messages);
+                persisted.number = Some(job.number);
+                persisted.messages.extend(job.messages);
             }
             WalTask::Snapshot(record) => {
                 sync = true;
-                durable.snapshots.push(record.index);
+                persisted.snapshots.push(record.index);
             }
             WalTask::Retain(_) | WalTask::ReclaimSpace => {}
         }
@@ -180,12 +180,12 @@ fn persist(
     }
     failpoint!("raftBeforeApplySnap", if newest_snapshot.is_some());
     failpoint!("raftAfterApplySnap", if newest_snapshot.is_some());
-    if let Some(index) = newest_snapshot.max(durable.snapshots.iter().copied().max()) {
+    if let Some(index) = newest_snapshot.max(persisted.snapshots.iter().copied().max()) {
         store.wal.release_to(index)?;
         failpoint!("raftAfterWALRelease", if newest_snapshot.is_some());
     }
-    retain_newest(&mut durable.messages);
-    Ok(durable)
+    retain_newest(&mut persisted.messages);
+    Ok(persisted)
 }
 
 /// Returns false if the disk is full.
@@ -242,7 +242,7 @@ mod tests {
         }
     }
 
-    /// An empty log on a disk of its own.
+    /// Returns an empty log and the new disk that it is on.
     fn empty_log() -> (FaultDisk, LogStore) {
         let metadata = Metadata {
             node_id: MemberId(1),
@@ -254,7 +254,7 @@ mod tests {
         (disk, log.store)
     }
 
-    /// Indexes of the snapshot and the entries that survive a crash.
+    /// Returns the indexes of the snapshot and the entries that survive a crash.
     fn recover_after_crash(disk: &FaultDisk) -> (Option<u64>, Vec<u64>) {
         let log = DurableLog::open(&options(&disk.crash())).expect("a log");
         let entries = log.entries().iter().map(|entry| entry.index);
@@ -269,7 +269,7 @@ mod tests {
         }
     }
 
-    /// The Ready `number`, which writes the entry with the same index.
+    /// Returns the job for Ready `number`, which writes one entry with that index.
     fn entry_job(number: u64, bytes: usize) -> Job {
         let entry = Entry {
             term: 1,
@@ -297,21 +297,21 @@ mod tests {
         let (disk, mut store) = empty_log();
         let before = disk.operations();
         let mut tasks = tasks.into_iter().map(WalTask::Ready).collect();
-        let durable = persist(&mut store, &mut tasks).expect("nothing fails");
+        let persisted = persist(&mut store, &mut tasks).expect("nothing fails");
         assert!(tasks.is_empty());
-        (disk.operations() - before, durable)
+        (disk.operations() - before, persisted)
     }
 
     #[test]
     fn jobs_share_one_sync_and_one_append_response() {
-        let acknowledging = |number| Job {
+        let job_with_ack = |number| Job {
             messages: acknowledgement(number),
             ..entry_job(number, 1)
         };
-        let (operations, durable) = run(vec![acknowledging(1), acknowledging(2)]);
+        let (operations, persisted) = run(vec![job_with_ack(1), job_with_ack(2)]);
         assert_eq!(operations, 3, "two writes and a sync");
-        assert_eq!(durable.number, Some(2));
-        assert_eq!(durable.messages, acknowledgement(2));
+        assert_eq!(persisted.number, Some(2));
+        assert_eq!(persisted.messages, acknowledgement(2));
     }
 
     #[test]
@@ -324,14 +324,14 @@ mod tests {
             hard_state: state,
             ..job(3, false)
         };
-        let (operations, durable) = run(vec![commit]);
-        assert_eq!((operations, durable.number), (1, Some(3)));
+        let (operations, persisted) = run(vec![commit]);
+        assert_eq!((operations, persisted.number), (1, Some(3)));
         let messages = Job {
             messages: acknowledgement(1),
             ..job(4, false)
         };
-        let (operations, durable) = run(vec![messages]);
-        assert_eq!((operations, durable.messages.len()), (0, 1));
+        let (operations, persisted) = run(vec![messages]);
+        assert_eq!((operations, persisted.messages.len()), (0, 1));
     }
 
     #[test]
@@ -358,8 +358,11 @@ mod tests {
             .collect();
         tasks.push(WalTask::Ready(received));
         tasks.push(WalTask::Snapshot(local.into()));
-        let durable = persist(&mut store, &mut tasks).expect("nothing fails");
-        assert_eq!((durable.number, durable.snapshots), (Some(51), vec![51]));
+        let persisted = persist(&mut store, &mut tasks).expect("nothing fails");
+        assert_eq!(
+            (persisted.number, persisted.snapshots),
+            (Some(51), vec![51])
+        );
         let segments = disk.list(Path::new("wal")).expect("a directory");
         assert_eq!(segments.len(), 1, "the others are released");
         assert_eq!(recover_after_crash(&disk), (Some(50), vec![51]));
@@ -399,10 +402,13 @@ mod tests {
         let mut tasks: Vec<_> = entries.collect();
         disk.set_capacity(Some(49 << 10));
         tasks.extend([snapshot_task(3), snapshot_task(4)]);
-        let durable = persist(&mut store, &mut tasks).expect("no failure");
-        assert_eq!((durable.number, durable.snapshots), (Some(4), vec![3, 4]));
-        let durable = persist(&mut store, &mut tasks).expect("no failure");
-        assert_eq!((durable.number, tasks.len()), (Some(5), 0));
+        let persisted = persist(&mut store, &mut tasks).expect("no failure");
+        assert_eq!(
+            (persisted.number, persisted.snapshots),
+            (Some(4), vec![3, 4])
+        );
+        let persisted = persist(&mut store, &mut tasks).expect("no failure");
+        assert_eq!((persisted.number, tasks.len()), (Some(5), 0));
     }
 
     #[test]
@@ -454,11 +460,11 @@ mod tests {
         disk.set_capacity(Some(20 << 10));
         let tasks = [1, 2, 3].map(|number| WalTask::Ready(entry_job(number, 10 << 10)));
         let mut tasks = Vec::from(tasks);
-        let durable = persist(&mut store, &mut tasks).expect("no failure");
-        assert_eq!((durable.number, tasks.len()), (Some(1), 2));
+        let persisted = persist(&mut store, &mut tasks).expect("no failure");
+        assert_eq!((persisted.number, tasks.len()), (Some(1), 2));
         disk.set_capacity(None);
-        let durable = persist(&mut store, &mut tasks).expect("no failure");
-        assert_eq!((durable.number, tasks.len()), (Some(3), 0));
+        let persisted = persist(&mut store, &mut tasks).expect("no failure");
+        assert_eq!((persisted.number, tasks.len()), (Some(3), 0));
         assert_eq!(recover_after_crash(&disk), (None, vec![1, 2, 3]));
     }
 }

@@ -79,45 +79,45 @@ impl YieldPolicy {
 mod tests {
     use super::*;
 
-    const MIN: usize = 32;
+    const ENTRIES_MIN: usize = 32;
 
-    /// Simulates up to `times` yields that each take `duration`, until yielding is suspended. Returns the number of
+    /// Simulates up to `max_yields` yields that each take `duration`, until yielding is suspended. Returns the number of
     /// yields and the length of the suspension.
     fn simulate_yields(
         policy: &mut YieldPolicy,
         now: &mut Instant,
         duration: Duration,
-        times: u32,
+        max_yields: u32,
     ) -> (u32, Duration) {
-        for done in 0..times {
-            if !policy.allows(*now, MIN) {
+        for completed in 0..max_yields {
+            if !policy.allows(*now, ENTRIES_MIN) {
                 let until = policy.suspended_until.expect("it pauses");
-                return (done, until - *now);
+                return (completed, until - *now);
             }
             policy.record_yield(*now, *now + duration);
             *now += duration;
         }
-        (times, Duration::ZERO)
+        (max_yields, Duration::ZERO)
     }
 
     #[test]
     fn yields_only_with_many_entries_in_progress() {
-        let policy = YieldPolicy::new(MIN);
+        let policy = YieldPolicy::new(ENTRIES_MIN);
         let now = Instant::now();
-        assert!(!policy.allows(now, MIN - 1));
-        assert!(policy.allows(now, MIN));
+        assert!(!policy.allows(now, ENTRIES_MIN - 1));
+        assert!(policy.allows(now, ENTRIES_MIN));
     }
 
     #[test]
     fn short_yields_cause_no_backoff() {
-        let mut policy = YieldPolicy::new(MIN);
+        let mut policy = YieldPolicy::new(ENTRIES_MIN);
         let mut now = Instant::now();
         let count = 10_000;
         assert_eq!(
             simulate_yields(&mut policy, &mut now, MEAN_MAX, count).0,
             count
         );
-        // One in eight takes several time slices.
+        // One yield in eight takes several time slices.
         let short = Duration::from_micros(300);
         let long = Duration::from_millis(7);
         for _ in 0..1000 {
@@ -128,13 +128,16 @@ mod tests {
 
     #[test]
     fn long_yields_cause_exponential_backoff() {
-        let mut policy = YieldPolicy::new(MIN);
+        let mut policy = YieldPolicy::new(ENTRIES_MIN);
         let mut now = Instant::now();
         let slice = Duration::from_millis(3);
         let mut backoffs = Vec::new();
         for _ in 0..8 {
-            let (times, backoff) = simulate_yields(&mut policy, &mut now, slice, 1000);
-            assert!(times < 80, "{times} slices were lost before it paused");
+            let (yield_count, backoff) = simulate_yields(&mut policy, &mut now, slice, 1000);
+            assert!(
+                yield_count < 80,
+                "{yield_count} slices were lost before it paused"
+            );
             backoffs.push(backoff.as_millis());
             now += backoff;
         }
@@ -143,7 +146,7 @@ mod tests {
 
     #[test]
     fn the_backoff_resets_after_a_long_period_of_short_yields() {
-        let mut policy = YieldPolicy::new(MIN);
+        let mut policy = YieldPolicy::new(ENTRIES_MIN);
         let mut now = Instant::now();
         let slice = Duration::from_millis(3);
         for _ in 0..3 {

@@ -22,7 +22,7 @@
 //! # How a message travels
 //!
 //! 1. [`route::pick`] selects a channel: the append stream, the message stream, or a POST request.
-//! 2. A [`priority_queue::Lane`] queues the message until the channel is ready to write.
+//! 2. A [`priority_queue::PriorityQueue`] holds the message until the channel is ready to write.
 //! 3. The stream's encoder ([`frame::MsgAppEncoder`] or [`frame::MessageEncoder`]) or [`raftpb::encode_message`]
 //!    encodes it. A [`raftpb::Output`] references payloads of 4 KiB or more instead of copying them. With a
 //!    [`raftpb::EntryCache`], entries sent to several members are encoded only once.

@@ -1,4 +1,4 @@
-//! Priority queues for Raft messages, called lanes. A lane is bounded in bytes and lets heartbeats overtake all other
+//! Priority queues for Raft messages. A priority queue is bounded in bytes and lets heartbeats overtake all other
 //! messages.
 
 mod budget;
@@ -13,12 +13,13 @@ pub use drop_reason::DropReason;
 pub use crate::compat::Lane;
 use crate::raftpb::{Entry, Message, MessageType};
 
-/// Maximum in-memory size, in bytes, of a message in a lane's heartbeat slot. A larger heartbeat goes to the control
-/// queue instead. Real heartbeats take a few hundred bytes.
+/// Maximum in-memory size, in bytes, of a message in the heartbeat slot. A larger heartbeat goes to the control queue
+/// instead. Real heartbeats take a few hundred bytes.
 pub const SLOT_BYTES_MAX: usize = 4 << 10;
 
-/// The heartbeat context with which a `raft-node` leader announces a leadership transfer. A lane never merges such a
-/// heartbeat or its response with another, and keeps the response behind the proposals that were queued before it.
+/// The heartbeat context with which a `raft-node` leader announces a leadership transfer. A priority queue never merges
+/// such a heartbeat or its response with another, and keeps the response behind the proposals that were queued before
+/// it.
 #[doc(hidden)]
 pub const TRANSFER_ANNOUNCEMENT: &[u8] = b"leadership transfer";
 
@@ -29,7 +30,7 @@ const RESERVATION_BYTES: usize = 64 << 10;
 /// Capacity that an idle queue keeps allocated, in messages.
 const IDLE_QUEUE_CAPACITY: usize = 4;
 
-/// A message's priority class, which determines where a lane stores it.
+/// A message's priority class, which determines where a [`PriorityQueue`] stores it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Class {
     /// The slot for heartbeats.
@@ -69,7 +70,7 @@ impl Class {
     }
 }
 
-/// An item that a lane can hold: a message, or a type that contains one.
+/// An item that a [`PriorityQueue`] can hold: a message, or a type that contains one.
 pub trait Queued: AsRef<Message> + AsMut<Message> {
     /// The item's in-memory size, in bytes.
     fn footprint(&self) -> usize;
@@ -85,9 +86,9 @@ impl Queued for Message {
 /// The result of queueing a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pushed {
-    /// The message was added. If the lane was empty before, wake the task that drains it.
+    /// The message was added. If the queue was empty before, wake the task that drains it.
     Queued,
-    /// The message replaced a queued heartbeat, or was merged into it. The task that drains the lane is already awake.
+    /// The message replaced a queued heartbeat, or was merged into it. The task that drains the queue is already awake.
     Merged,
 }
 
@@ -112,12 +113,12 @@ pub struct Cleared {
 /// A bounded priority queue for the outgoing messages on one channel to a peer, or for the messages received from a
 /// peer.
 ///
-/// A lane has one slot for the latest heartbeat, one for the latest heartbeat response, a control queue for other small
+/// It has one slot for the latest heartbeat, one for the latest heartbeat response, a control queue for other small
 /// messages, and a bulk queue for messages with entries. They are drained in that order, and each queue is FIFO. This
 /// reordering is safe because Raft tolerates messages in any order, and a heartbeat's commit index never exceeds what
 /// its recipient has acknowledged.
 ///
-/// A lane performs no I/O and wakes no tasks. Keep it behind a lock, and notify the task that drains it after each
+/// It performs no I/O and wakes no tasks. Keep it behind a lock, and notify the task that drains it after each
 /// [`push`](PriorityQueue::push).
 ///
 /// Invariant: a queue stays within its byte budget unless it holds only a single message. A message that does not fit
@@ -132,7 +133,7 @@ pub struct PriorityQueue<T = Message> {
     heartbeat_response: Option<T>,
     control: Queue<T>,
     bulk: Queue<T>,
-    /// An additional limit on the bulk queue, shared with other lanes.
+    /// An additional limit on the bulk queue, shared with other priority queues.
     shared: Option<SharedBudget>,
 }
 
@@ -154,7 +155,7 @@ struct Reservation {
 }
 
 impl<T: Queued> PriorityQueue<T> {
-    /// Creates an empty lane. `shared` limits the combined size of the bulk queues of all lanes that use it.
+    /// Creates an empty priority queue. `shared` limits the combined size of all bulk queues that use it.
     pub fn new(budget: Budget, shared: Option<SharedBudget>) -> PriorityQueue<T> {
         PriorityQueue {
             heartbeat: None,
@@ -172,9 +173,9 @@ impl<T: Queued> PriorityQueue<T> {
     #[allow(clippy::result_large_err)] // the message is returned by move
     pub fn push(&mut self, message: T) -> Result<Pushed, NotQueued<T>> {
         let mut reservation = Reservation::default();
-        let pushed = self.enqueue(message, &mut reservation);
+        let result = self.enqueue(message, &mut reservation);
         debug_assert_eq!(reservation.bytes, 0, "unused bytes");
-        pushed
+        result
     }
 
     /// Queues a batch of messages while minimizing updates to the shared budget. Messages that do not fit are passed to
@@ -188,15 +189,15 @@ impl<T: Queued> PriorityQueue<T> {
             bytes: 0,
             step: RESERVATION_BYTES,
         };
-        let mut queued = false;
+        let mut any_queued = false;
         for message in messages {
             match self.enqueue(message, &mut reservation) {
-                Ok(pushed) => queued |= pushed == Pushed::Queued,
+                Ok(outcome) => any_queued |= outcome == Pushed::Queued,
                 Err(not_queued) => on_rejected(not_queued),
             }
         }
         self.release_bytes(reservation.bytes);
-        queued
+        any_queued
     }
 
     #[allow(clippy::result_large_err)] // the message is returned by move
@@ -246,8 +247,8 @@ impl<T: Queued> PriorityQueue<T> {
     /// Moves queued messages to `out` until their total size reaches `bytes_max`. Returns the number of bytes moved,
     /// which no longer count against any budget.
     ///
-    /// Heartbeats come first, then the control queue, then the bulk queue. Unless the lane is empty, at least one
-    /// message is moved.
+    /// Heartbeats come first, then the control queue, then the bulk queue. If anything is queued, at least one message
+    /// is moved.
     pub fn drain(&mut self, bytes_max: usize, out: &mut Vec<T>) -> usize {
         let mut bytes = 0;
         for slot in [&mut self.heartbeat, &mut self.heartbeat_response] {

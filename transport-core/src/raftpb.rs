@@ -134,7 +134,7 @@ impl ConfChange {
 }
 
 impl ConfState {
-    /// Lists the voters and learners for a message, with IDs in hexadecimal.
+    /// Lists the voters and learners for a log or error message, with IDs in hexadecimal.
     #[doc(hidden)]
     pub fn summary(&self) -> String {
         format!("voters {:x?}, learners {:x?}", self.voters, self.learners)

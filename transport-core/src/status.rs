@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_transitions_count_and_the_first_success_sets_the_time() {
+    fn transitions_are_reported_once_and_the_first_success_sets_active_since() {
         let mut status = PeerStatus::new();
         let start = Instant::now();
         assert_eq!(status.deactivate(), Transition::Unchanged);

@@ -132,9 +132,9 @@ fn hostile_inputs() -> Vec<(&'static str, Vec<u8>)> {
     let compact = |count: u64, body: &[u8]| [&[1][..], &count.to_be_bytes(), body].concat();
     let empty_entries = b"\x3a\x00".repeat(100_000);
     let small_entries = b"\x3a\x04\x10\x01\x18\x01".repeat(50_000);
-    let interrupted = b"\x3a\x02\x18\x01\x40\x01".repeat(50_000);
-    let unpacked = b"\x08\x01".repeat(100_000);
-    let packed = [&[0x0a, 0xa0, 0x8d, 0x06][..], &[1; 100_000]].concat();
+    let interleaved_entries = b"\x3a\x02\x18\x01\x40\x01".repeat(50_000);
+    let unpacked_ids = b"\x08\x01".repeat(100_000);
+    let packed_ids = [&[0x0a, 0xa0, 0x8d, 0x06][..], &[1; 100_000]].concat();
     let snapshots = b"\x4a\x06\x12\x04\x0a\x02\x08\x01".repeat(50_000);
     vec![
         ("empty entries", empty_entries.clone()),
@@ -149,9 +149,9 @@ fn hostile_inputs() -> Vec<(&'static str, Vec<u8>)> {
             "small entries in a full append",
             framed(Some(2), &small_entries),
         ),
-        ("interrupted runs of entries", interrupted),
-        ("ids one by one", unpacked),
-        ("ids packed", packed),
+        ("interrupted runs of entries", interleaved_entries),
+        ("ids one by one", unpacked_ids),
+        ("ids packed", packed_ids),
         ("snapshots merged", snapshots),
         (
             "empty entries in the compact form",
@@ -190,8 +190,8 @@ fn hostile_input_is_bounded() {
     for (name, bytes) in hostile_inputs() {
         let bytes = Bytes::from(bytes);
         for sizes in [&[usize::MAX >> 1][..], &[1], &[1000], &[65_536]] {
-            // `bytes` allocates a shared handle once, so this is done before counting.
-            let _held = bytes.clone();
+            // The first clone of a `Bytes` allocates its shared state, so clone it before measuring.
+            let _shared_handle = bytes.clone();
             let max_peak = decode_everything(&bytes, sizes);
             let bound = MAX_BYTES_PER_INPUT_BYTE * bytes.len() + MAX_OVERHEAD_BYTES;
             assert!(

@@ -127,12 +127,13 @@ impl TransportConfig {
 
     /// Returns a custom header that would interfere with the protocol, if there is one.
     pub(crate) fn reserved_header(&self) -> Option<&HeaderName> {
-        const NAMES: &str = "accept-encoding connection content-encoding content-length content-type expect host \
+        const RESERVED_NAMES: &str = "accept-encoding connection content-encoding content-length content-type expect host \
             transfer-encoding upgrade x-etcd-cluster-id x-min-cluster-version x-peerurls x-raft-to x-raft-wrapped \
             x-server-from x-server-version";
         self.request_headers.keys().find(|name| {
             let name = name.as_str();
-            name.starts_with("x-snapshot-") || NAMES.split(' ').any(|reserved| reserved == name)
+            name.starts_with("x-snapshot-")
+                || RESERVED_NAMES.split(' ').any(|reserved| reserved == name)
         })
     }
 

@@ -48,7 +48,7 @@ pub(crate) struct Environment {
     pub(crate) dialer: Dialer,
     pub(crate) metrics: Metrics,
     pub(crate) sent_entries: SentEntries,
-    pub(crate) reports: Arc<dyn RaftCallbacks>,
+    pub(crate) callbacks: Arc<dyn RaftCallbacks>,
     /// The cached result of [`Raft::takes_wrapped`](crate::Raft::takes_wrapped).
     pub(crate) takes_wrapped: bool,
     pub(crate) link_events: broadcast::Sender<LinkEvent>,
@@ -68,7 +68,7 @@ pub(crate) struct Environment {
 impl Environment {
     pub(crate) fn new(
         config: TransportConfig,
-        reports: Arc<dyn RaftCallbacks>,
+        callbacks: Arc<dyn RaftCallbacks>,
         runtime: Handle,
     ) -> Environment {
         let metrics = Metrics::new(config.recorder.clone(), config.id);
@@ -78,8 +78,8 @@ impl Environment {
             dialer: config.dialer(),
             sent_entries: SentEntries::new(&metrics),
             metrics,
-            takes_wrapped: reports.takes_wrapped(),
-            reports,
+            takes_wrapped: callbacks.takes_wrapped(),
+            callbacks,
             link_events: broadcast::Sender::new(LINK_EVENTS_MAX),
             tracker: TaskTracker::new(),
             cancel: CancellationToken::new(),
@@ -109,7 +109,7 @@ impl Environment {
     /// it learns the outcome of that member's snapshot.
     pub(crate) fn report_if_snapshot(&self, to: MemberId, dropped: &Message) {
         if dropped.route_kind() == Some(MessageType::Snapshot) {
-            self.reports.report_snapshot(to, SnapshotStatus::Failure);
+            self.callbacks.report_snapshot(to, SnapshotStatus::Failure);
         }
     }
 }
@@ -124,7 +124,7 @@ pub(crate) struct PeerContext {
     /// Whether all messages to and from the member are dropped, which only tests do. Connections stay open.
     pub(crate) paused: AtomicBool,
     pub(crate) cancel: CancellationToken,
-    /// Whether a warning has said that the member is not ready to serve streams. Cleared when a stream opens.
+    /// Whether a warning has been logged that the member is not ready to serve streams. Cleared when a stream opens.
     pub(crate) warned_not_ready: AtomicBool,
     dropped_wrapped_log: LogGate,
     /// Rate-limits the errors logged when the member rejects a POST as incompatible.
@@ -168,14 +168,14 @@ impl PeerContext {
     pub(crate) fn report_removed(&self) {
         let by = self.id;
         self.env
-            .reports
+            .callbacks
             .report_critical(CriticalError::Removed { by });
     }
 
     /// Counts a failed send, and reports the peer unreachable to Raft.
     pub(crate) fn send_failed(&self) {
         self.count_failure();
-        self.env.reports.report_unreachable(self.id);
+        self.env.callbacks.report_unreachable(self.id);
     }
 
     /// Reports a wrapped message that was dropped because the member does not accept wrapped messages.

@@ -137,8 +137,8 @@ impl EventSender {
 impl Raft for EventSender {
     async fn process(&self, message: Message) -> Result<(), ProcessError> {
         self.check_recipient(&message)?;
-        let sent = self.messages.send(message).await;
-        sent.map_err(|_| ProcessError::Stopped)
+        let result = self.messages.send(message).await;
+        result.map_err(|_| ProcessError::Stopped)
     }
 
     fn try_process(&self, message: Message) -> TryProcess {

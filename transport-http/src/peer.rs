@@ -138,7 +138,7 @@ impl Peer {
 
     fn pipeline_for(&self, message: &Message) -> &Arc<Pipeline> {
         match (&self.append_pipeline, message.route_kind()) {
-            (Some(ordered), Some(MessageType::Append)) => ordered,
+            (Some(append_pipeline), Some(MessageType::Append)) => append_pipeline,
             _ => &self.pipeline,
         }
     }
@@ -146,8 +146,8 @@ impl Peer {
     /// Called when a stream connects. Drops the appends that are still queued on fallback channels, because newer
     /// appends on the stream would overtake them, and Raft would then resend all of them anyway.
     pub(crate) fn stream_attached(&self, kind: StreamKind) {
-        if let Some(ordered) = &self.append_pipeline {
-            ordered.drop_queued();
+        if let Some(append_pipeline) = &self.append_pipeline {
+            append_pipeline.drop_queued();
             if kind == StreamKind::MsgAppV2 {
                 self.message.drop_appends();
             }

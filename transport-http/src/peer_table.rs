@@ -52,8 +52,10 @@ impl PeerTable {
         let mut count = discovered.len();
         let mut evicted = Vec::new();
         for (last_used, id) in discovered {
-            let idle = now.saturating_duration_since(last_used);
-            if idle >= REMOTE_TTL || (count >= remotes_max && idle >= REMOTE_IDLE_THRESHOLD) {
+            let idle_time = now.saturating_duration_since(last_used);
+            if idle_time >= REMOTE_TTL
+                || (count >= remotes_max && idle_time >= REMOTE_IDLE_THRESHOLD)
+            {
                 evicted.extend(self.remotes.remove(&id));
                 count -= 1;
             }
@@ -96,8 +98,8 @@ impl SharedPeerTable {
         let _guard = self.update_lock.lock();
         let mut next = PeerTable::clone(&self.get());
         let outcome = change(&mut next);
-        let changed = Arc::new(next);
-        let previous = mem::replace(&mut *self.current.write(), changed);
+        let new_table = Arc::new(next);
+        let previous = mem::replace(&mut *self.current.write(), new_table);
         drop(previous);
         outcome
     }

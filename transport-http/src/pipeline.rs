@@ -24,7 +24,7 @@ use transport_core::{
 };
 
 use self::{
-    merge::Merged,
+    merge::MergedBody,
     post_error::{PostError, check_response},
     queue::PipelineQueue,
 };
@@ -101,7 +101,7 @@ impl Pipeline {
     /// Drops the queued appends and reports the peer unreachable.
     pub(crate) fn drop_queued(&self) {
         if self.queue.clear(DropReason::ConnectionLost) > 0 {
-            self.peer.env.reports.report_unreachable(self.peer.id);
+            self.peer.env.callbacks.report_unreachable(self.peer.id);
         }
     }
 
@@ -116,7 +116,7 @@ impl Pipeline {
 
     /// Runs one worker until it is idle for too long.
     async fn run_worker(self: Arc<Self>) {
-        let mut cached = None;
+        let mut cached_connection = None;
         let mut messages = Vec::new();
         let mut in_flight = InFlightMessages {
             remaining: 0,
@@ -128,7 +128,8 @@ impl Pipeline {
             while let Some(first) = rest.next() {
                 let merged = merge::encode(&first, &mut rest);
                 let count = merged.messages;
-                self.post_and_report(&mut cached, first, merged).await;
+                self.post_and_report(&mut cached_connection, first, merged)
+                    .await;
                 in_flight.remaining -= count;
             }
         }
@@ -137,9 +138,9 @@ impl Pipeline {
     /// Posts the request body `merged` and reports the outcome. `message` is the first message in that body.
     async fn post_and_report(
         &self,
-        cached: &mut Option<HttpConnection>,
+        cached_connection: &mut Option<HttpConnection>,
         message: EncodedMessage,
-        merged: Merged,
+        merged: MergedBody,
     ) {
         let PeerContext { env, activity, .. } = &*self.peer;
         let mut snapshot = PostedSnapshot::new(&self.peer, message.as_ref());
@@ -159,15 +160,21 @@ impl Pipeline {
             None => limits.post_timeout,
         };
         let is_wrapped = message.as_ref().is_wrapped();
-        let may_retry = self.queue.is_ordered && cached.is_some();
+        let may_retry = self.queue.is_ordered && cached_connection.is_some();
         let body = merged.body;
         let result = match self
-            .post(cached, body.clone(), is_wrapped, response_timeout)
+            .post(
+                cached_connection,
+                body.clone(),
+                is_wrapped,
+                response_timeout,
+            )
             .await
         {
             // A proxy may close a connection between requests. Retrying is safe because duplicate appends are harmless.
             Err(PostError::Client(error)) if may_retry && is_connection_closed(&error) => {
-                self.post(cached, body, is_wrapped, response_timeout).await
+                self.post(cached_connection, body, is_wrapped, response_timeout)
+                    .await
             }
             result => result,
         };
@@ -208,7 +215,7 @@ impl Pipeline {
     /// Posts a message. Before posting the first wrapped message, checks that the peer accepts wrapped messages.
     async fn post(
         &self,
-        cached: &mut Option<HttpConnection>,
+        cached_connection: &mut Option<HttpConnection>,
         message: Bytes,
         is_wrapped: bool,
         response_timeout: Duration,
@@ -222,7 +229,7 @@ impl Pipeline {
             };
             let time_limit = env.config.limits.post_timeout;
             if !self
-                .request(cached, wrapped::PATH, None, time_limit, check)
+                .request(cached_connection, wrapped::PATH, None, time_limit, check)
                 .await?
             {
                 return Err(PostError::WrappedNotAccepted);
@@ -231,22 +238,28 @@ impl Pipeline {
         }
         let path = if is_wrapped { wrapped::PATH } else { RAFT_PATH };
         let check = |head: &Parts, body: &[u8]| check_response(&self.peer, head, body);
-        self.request(cached, path, Some(message), response_timeout, check)
-            .await
+        self.request(
+            cached_connection,
+            path,
+            Some(message),
+            response_timeout,
+            check,
+        )
+        .await
     }
 
     /// Sends a POST, or a GET if there is no message, reusing the cached connection if possible. After a failure the
     /// picker advances to the next URL.
     async fn request<T>(
         &self,
-        cached: &mut Option<HttpConnection>,
+        cached_connection: &mut Option<HttpConnection>,
         path: &str,
         message: Option<Bytes>,
         time_limit: Duration,
         check: impl FnOnce(&Parts, &[u8]) -> Result<T, PostError>,
     ) -> Result<T, PostError> {
         let PeerContext { env, picker, .. } = &*self.peer;
-        let mut connection = match HttpConnection::reuse(cached, &picker.pick()).await {
+        let mut connection = match HttpConnection::reuse(cached_connection, &picker.pick()).await {
             Some(connection) => connection,
             None => self.dialer.connect_any(picker).await?,
         };
@@ -254,23 +267,23 @@ impl Pipeline {
         let protobuf = HeaderValue::from_static("application/protobuf");
         headers.insert(header::CONTENT_TYPE, protobuf);
         let method = message.as_ref().map_or(Method::GET, |_| Method::POST);
-        let requesting = async {
-            let sending = connection.send(
+        let exchange = async {
+            let response_future = connection.send(
                 &method,
                 path,
                 headers,
                 message.unwrap_or_default(),
                 time_limit,
             );
-            let head = sending.await?;
+            let head = response_future.await?;
             check(
                 &head,
                 &connection.collect(time_limit, RESPONSE_BYTES_MAX).await?,
             )
         };
-        let result = requesting.await;
+        let result = exchange.await;
         let result = result.inspect_err(|_| picker.mark_unreachable(connection.url()))?;
-        *cached = Some(connection);
+        *cached_connection = Some(connection);
         Ok(result)
     }
 }
@@ -293,6 +306,6 @@ impl<'a> PostedSnapshot<'a> {
 impl Drop for PostedSnapshot<'_> {
     fn drop(&mut self) {
         let PeerContext { env, id, .. } = self.peer;
-        env.reports.report_snapshot(*id, self.status);
+        env.callbacks.report_snapshot(*id, self.status);
     }
 }

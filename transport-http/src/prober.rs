@@ -110,7 +110,7 @@ impl Prober {
     /// Runs the probe and report loop.
     pub(crate) async fn run(self) {
         let mut stats: [ProbeStats; ROUND_TRIPPERS.len()] = Default::default();
-        let mut cached = None;
+        let mut cached_connection = None;
         let mut probes = interval(PROBE_INTERVAL);
         probes.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut report_at = Instant::now() + UNHEALTHY_REPORT_INTERVAL;
@@ -130,22 +130,22 @@ impl Prober {
                     report_at = Instant::now() + if healthy { HEALTHY_REPORT_INTERVAL } else { UNHEALTHY_REPORT_INTERVAL };
                 }
                 _ = probes.tick() => for stats in &mut stats {
-                    self.probe(&mut cached, stats).await;
+                    self.probe(&mut cached_connection, stats).await;
                 },
             }
         }
     }
 
-    async fn probe(&self, cached: &mut Option<HttpConnection>, stats: &mut ProbeStats) {
+    async fn probe(&self, cached_connection: &mut Option<HttpConnection>, stats: &mut ProbeStats) {
         let url = self.peer.picker.pick();
-        let was_cached = cached.is_some();
-        let mut result = self.exchange(cached, &url).await;
+        let was_cached = cached_connection.is_some();
+        let mut result = self.exchange(cached_connection, &url).await;
         if was_cached
             && matches!(&result, Err(ProbeError::Client(error)) if is_connection_closed(error))
         {
             // A proxy may silently close a connection between requests.
-            *cached = None;
-            result = self.exchange(cached, &url).await;
+            *cached_connection = None;
+            result = self.exchange(cached_connection, &url).await;
         }
         match result {
             Ok((peer_time, elapsed)) => {
@@ -166,22 +166,22 @@ impl Prober {
             }
             Err(error) => stats.error = Some(error),
         }
-        *cached = None;
+        *cached_connection = None;
     }
 
     async fn exchange(
         &self,
-        cached: &mut Option<HttpConnection>,
+        cached_connection: &mut Option<HttpConnection>,
         url: &Arc<PeerUrl>,
     ) -> Result<(jiff::Timestamp, Duration), ProbeError> {
-        let connection = match HttpConnection::reuse(cached, url).await {
+        let connection = match HttpConnection::reuse(cached_connection, url).await {
             Some(connection) => connection,
             None => {
                 let connected = self.peer.env.dialer.connect(url).await;
                 connected.inspect_err(|_| self.peer.picker.mark_unreachable(url))?
             }
         };
-        let connection = cached.insert(connection);
+        let connection = cached_connection.insert(connection);
         let time_limit = self.peer.env.config.read_timeout;
         let headers = HeaderMap::new();
         let empty_body = Bytes::new();

@@ -195,13 +195,13 @@ impl<R: Raft> RaftCallbacks for RaftHandle<R> {
                     match self.raft.try_process(message) {
                         TryProcess::Done(Ok(())) => {}
                         TryProcess::Done(Err(error)) => on_rejected(&error),
-                        TryProcess::Busy(returned) => return Some(returned),
+                        TryProcess::Busy(unprocessed) => return Some(unprocessed),
                     }
                 }
                 None
             });
             match result {
-                Ok(returned) => return returned,
+                Ok(unprocessed) => return unprocessed,
                 // A panic loses only the current message. The loop continues with the remaining ones.
                 Err(error) => on_rejected(&error),
             }

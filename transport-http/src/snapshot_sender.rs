@@ -36,7 +36,7 @@ pub(crate) struct SnapshotSender {
     /// A semaphore with a single permit, which limits the peer to one snapshot at a time.
     permits: Arc<Semaphore>,
     /// The Raft term of the most recent snapshot, and the token that cancels its transfer.
-    last: Mutex<(u64, CancellationToken)>,
+    last_transfer: Mutex<(u64, CancellationToken)>,
 }
 
 impl SnapshotSender {
@@ -44,7 +44,7 @@ impl SnapshotSender {
         Arc::new(SnapshotSender {
             peer: Arc::clone(peer),
             permits: Arc::new(Semaphore::new(1)),
-            last: Mutex::default(),
+            last_transfer: Mutex::default(),
         })
     }
 
@@ -84,17 +84,17 @@ impl SnapshotSender {
         if self.peer.cancel.is_cancelled() {
             return Err("the peer is stopped");
         }
-        let mut last = self.last.lock();
+        let mut last_transfer = self.last_transfer.lock();
         let Ok(peer_permit) = Arc::clone(&self.permits).try_acquire_owned() else {
-            if term > last.0 {
+            if term > last_transfer.0 {
                 // Cancel the transfer from the earlier term, which the receiver's Raft would ignore. The new snapshot
                 // fails for now, but Raft soon retries it.
-                last.1.cancel();
+                last_transfer.1.cancel();
             }
             return Err("a snapshot is already being sent to this peer");
         };
         let cancel = self.peer.cancel.child_token();
-        *last = (term, cancel.clone());
+        *last_transfer = (term, cancel.clone());
         Ok(([transport_permit, peer_permit], cancel))
     }
 
@@ -106,13 +106,13 @@ impl SnapshotSender {
         cancel: CancellationToken,
     ) {
         let PeerContext { id, env, .. } = &*self.peer;
-        let total = snapshot.total_bytes();
+        let total_bytes = snapshot.total_bytes();
         let index = snapshot_index(&snapshot.message);
         let metrics = env.metrics.snapshot_send(*id);
         tracing::info!(
             "snapshot-index" = index,
             "remote-peer-id" = %id,
-            bytes = total,
+            bytes = total_bytes,
             "sending database snapshot"
         );
         let started = Instant::now();
@@ -130,7 +130,7 @@ impl SnapshotSender {
             tracing::warn!(
                 "snapshot-index" = index,
                 "remote-peer-id" = %id,
-                bytes = total,
+                bytes = total_bytes,
                 error = %error,
                 "failed to send database snapshot"
             );
@@ -145,10 +145,10 @@ impl SnapshotSender {
             self.report_failure(error.to_string());
         } else {
             self.peer.activity.activate();
-            env.reports.report_snapshot(*id, SnapshotStatus::Finish);
+            env.callbacks.report_snapshot(*id, SnapshotStatus::Finish);
             metrics.success.increment(1);
             metrics.seconds.record(started.elapsed());
-            self.peer.count_sent(total);
+            self.peer.count_sent(total_bytes);
             tracing::info!("snapshot-index" = index, "remote-peer-id" = %id, "sent database snapshot");
         }
         notify_done(snapshot.done, outcome.is_ok());
@@ -160,6 +160,6 @@ impl SnapshotSender {
         } = &*self.peer;
         activity.publish(LinkEvent::SnapshotFailed { peer: *id, cause });
         env.metrics.snapshot_send(*id).failures.increment(1);
-        env.reports.report_snapshot(*id, SnapshotStatus::Failure);
+        env.callbacks.report_snapshot(*id, SnapshotStatus::Failure);
     }
 }

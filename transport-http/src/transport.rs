@@ -153,16 +153,16 @@ impl<R: Raft> Transport<R> {
     /// Adds a member and connects to it. Does nothing if it is already a peer, if it is the local member, or if the
     /// transport is stopped.
     pub fn add_peer(&self, id: MemberId, urls: &[String]) -> Result<(), UrlError> {
-        let parsed = PeerUrl::parse_list(urls)?;
+        let peer_urls = PeerUrl::parse_list(urls)?;
         // Hold a tracker token, so that a concurrent `stop` also waits for the tasks that are started here.
         let _token = self.0.env.tracker.token();
-        let added = self.0.peer_table.update(|peer_table| {
+        let new_peer = self.0.peer_table.update(|peer_table| {
             let is_new = !self.is_forbidden_id(id) && !peer_table.peers.contains_key(&id.0);
-            let peer = is_new.then(|| Arc::new(Peer::new(&self.0.env, id, parsed)))?;
+            let peer = is_new.then(|| Arc::new(Peer::new(&self.0.env, id, peer_urls)))?;
             peer_table.peers.insert(id.0, Arc::clone(&peer));
             Some(peer)
         });
-        let Some(peer) = added else {
+        let Some(peer) = new_peer else {
             return Ok(());
         };
         peer.start(&self.0.raft_handle);
@@ -184,11 +184,11 @@ impl<R: Raft> Transport<R> {
 
     /// Replaces the URLs of a peer. Open connections are kept. Unknown IDs are ignored.
     pub fn update_peer(&self, id: MemberId, urls: &[String]) -> Result<(), UrlError> {
-        let parsed = PeerUrl::parse_list(urls)?;
+        let peer_urls = PeerUrl::parse_list(urls)?;
         let Some(peer) = self.peer_table().peers.get(&id.0).cloned() else {
             return Ok(());
         };
-        peer.update(parsed);
+        peer.update(peer_urls);
         tracing::info!(
             "local-member-id" = %self.0.env.config.id,
             "remote-peer-id" = %id,
@@ -202,9 +202,11 @@ impl<R: Raft> Transport<R> {
     /// if they are unchanged, so you can call it for every member after each membership change.
     pub fn add_or_update_peer(&self, id: MemberId, urls: &[String]) -> Result<(), UrlError> {
         self.add_peer(id, urls)?;
-        let parsed = PeerUrl::parse_list(urls)?;
+        let peer_urls = PeerUrl::parse_list(urls)?;
         match self.peer_table().peers.get(&id.0) {
-            Some(peer) if !peer.context.picker.has_same_urls(&parsed) => self.update_peer(id, urls),
+            Some(peer) if !peer.context.picker.has_same_urls(&peer_urls) => {
+                self.update_peer(id, urls)
+            }
             _ => Ok(()),
         }
     }
@@ -228,11 +230,11 @@ impl<R: Raft> Transport<R> {
     pub fn remove_member(&self, id: MemberId) {
         self.0.raft_handle.removed.write().insert(id);
         self.remove_peer(id);
-        let pinned = self
+        let pinned_remote = self
             .0
             .peer_table
             .update(|peer_table| peer_table.remotes.remove(&id.0));
-        pinned.iter().for_each(|remote| remote.stop());
+        pinned_remote.iter().for_each(|remote| remote.stop());
     }
 
     /// Calls [`remove_peer`](Self::remove_peer) for all peers. Remotes are kept.
@@ -295,8 +297,8 @@ impl<R: Raft> Transport<R> {
 
     /// Waits for a fatal error, after which the application must stop the member.
     pub fn critical_error(&self) -> impl Future<Output = CriticalError> + Send + use<R> {
-        let critical = Arc::clone(&self.0.raft_handle.critical_error);
-        async move { critical.wait().await.clone() }
+        let critical_error = Arc::clone(&self.0.raft_handle.critical_error);
+        async move { critical_error.wait().await.clone() }
     }
 
     /// Returns a filter that removes the metric series of removed peers from a scrape.
@@ -412,20 +414,20 @@ impl<R: Raft> Transport<R> {
 
 /// Periodically removes remotes that have expired or whose member was removed, until cancelled.
 async fn remove_expired_remotes<R: Raft>(
-    shared: Weak<TransportState<R>>,
+    state: Weak<TransportState<R>>,
     cancel: CancellationToken,
 ) {
     while (cancel
         .run_until_cancelled(sleep(REMOTE_SWEEP_INTERVAL))
         .await)
         .is_some()
-        && let Some(shared) = shared.upgrade()
+        && let Some(state) = state.upgrade()
     {
-        let peer_table = shared.peer_table.get();
+        let peer_table = state.peer_table.get();
         let mut removed: Vec<u64> = peer_table.remotes.keys().copied().collect();
-        removed.retain(|id| shared.raft_handle.is_id_removed(MemberId(*id)));
+        removed.retain(|id| state.raft_handle.is_id_removed(MemberId(*id)));
         if !peer_table.remotes.is_empty() {
-            let evicted = shared
+            let evicted = state
                 .peer_table
                 .update(|peer_table| peer_table.sweep(&removed));
             evicted.iter().for_each(|remote| remote.stop());

@@ -58,16 +58,16 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 /// One step of the clock. The sockets are polled between two steps.
 const STEP: Duration = Duration::from_millis(20);
 const IDLE_PEER_BYTES_MAX: usize = 256 << 10;
-/// For a payload of 256 bytes. A read buffer has at least 8 KiB.
+/// The limit for a message with a 256-byte payload. By comparison, a read buffer is at least 8 KiB.
 const RETAINED_MESSAGE_BYTES_MAX: usize = 1 << 10;
 /// One allocation for a message's entry list, plus a fraction for buffers shared by many messages.
 const ALLOCATIONS_MAX: f64 = 1.1;
 
-/// A raft that counts messages.
+/// A mock Raft that counts messages.
 #[derive(Default)]
 struct CountingRaft {
     messages: AtomicUsize,
-    arrived: Notify,
+    on_message: Notify,
     /// If set, received messages are stored here.
     retained: Mutex<Option<Vec<Message>>>,
 }
@@ -76,7 +76,7 @@ impl CountingRaft {
     async fn wait_for_messages(&self, messages: usize) {
         let all_arrived = async {
             while self.messages.load(Relaxed) < messages {
-                self.arrived.notified().await;
+                self.on_message.notified().await;
             }
         };
         timeout(TIMEOUT, all_arrived)
@@ -91,7 +91,7 @@ impl Raft for CountingRaft {
             retained.push(message);
         }
         self.messages.fetch_add(1, Relaxed);
-        self.arrived.notify_one();
+        self.on_message.notify_one();
         Ok(())
     }
 
@@ -159,16 +159,16 @@ fn appends(from: u64, to: u64, count: u64) -> Vec<Message> {
 }
 
 #[tokio::test(flavor = "current_thread", start_paused = true)]
-async fn an_idle_peer_is_small_and_a_message_takes_one_allocation() {
+async fn idle_peer_memory_and_allocations_per_message_are_bounded() {
     // While a blocking task runs, the paused clock does not jump to the next timer.
-    let (_running, test_done) = mpsc::channel::<()>();
+    let (_keep_alive_tx, test_done) = mpsc::channel::<()>();
     tokio::task::spawn_blocking(move || test_done.recv_timeout(TIMEOUT));
     let hub = Member::start(1).await;
     let mut spokes = Vec::new();
     for id in 2..2 + SPOKES {
         spokes.push((id, Member::start(id).await));
     }
-    let without_peers = LIVE_BYTES.load(Relaxed);
+    let baseline_bytes = LIVE_BYTES.load(Relaxed);
     for (id, spoke) in &spokes {
         hub.add_peer(*id, spoke);
         spoke.add_peer(1, &hub);
@@ -178,8 +178,8 @@ async fn an_idle_peer_is_small_and_a_message_takes_one_allocation() {
     }
     // The hub has all others as peers, and each of them has the hub.
     let peers = 2 * SPOKES as usize;
-    let idle = LIVE_BYTES.load(Relaxed).saturating_sub(without_peers) / peers;
-    println!("{idle} bytes for a new peer");
+    let bytes_per_peer = LIVE_BYTES.load(Relaxed).saturating_sub(baseline_bytes) / peers;
+    println!("{bytes_per_peer} bytes for a new peer");
 
     const MESSAGES: u64 = 4096;
     for (id, spoke) in &spokes {
@@ -190,7 +190,7 @@ async fn an_idle_peer_is_small_and_a_message_takes_one_allocation() {
         println!("{allocations:.3} allocations per message");
         assert!(allocations <= ALLOCATIONS_MAX);
     }
-    // hyper keeps the read buffers that have grown. So all streams get a burst, in both directions.
+    // hyper retains read buffers once they have grown, so send a burst on every stream in both directions.
     for (id, spoke) in &spokes {
         spoke.wait_for_stream(*id, 1, &hub).await;
         for kind in [MessageType::Append, MessageType::Propose] {
@@ -203,20 +203,20 @@ async fn an_idle_peer_is_small_and_a_message_takes_one_allocation() {
             spoke.exchange(burst(*id, 1), &hub).await;
         }
     }
-    let shrunk = async {
+    let wait_for_shrink = async {
         loop {
-            let idle = LIVE_BYTES.load(Relaxed).saturating_sub(without_peers) / peers;
-            if idle <= IDLE_PEER_BYTES_MAX {
-                return idle;
+            let bytes_per_peer = LIVE_BYTES.load(Relaxed).saturating_sub(baseline_bytes) / peers;
+            if bytes_per_peer <= IDLE_PEER_BYTES_MAX {
+                return bytes_per_peer;
             }
             // An idle stream frees some memory with each link heartbeat.
             advance(STEP).await;
         }
     };
-    let idle = timeout(TIMEOUT, shrunk)
+    let bytes_per_peer = timeout(TIMEOUT, wait_for_shrink)
         .await
         .expect("an idle peer gives back what it took");
-    println!("{idle} bytes for an idle peer");
+    println!("{bytes_per_peer} bytes for an idle peer");
 
     // Each message arrives in a separate read, and raft retains it.
     const SINGLE_MESSAGES: usize = 1000;

@@ -77,22 +77,24 @@ pub fn api(since: Option<String>, show_new: bool) -> Result<()> {
 
 /// Prints the facts of a revision that no longer hold, and fails if there are any.
 fn check(revision: &str, (old, new): (Facts, Facts), show_new: bool) -> Result<()> {
-    let broken = missing(&old, &new);
-    broken.iter().for_each(|fact| println!("- {fact}"));
+    let broken_facts = missing_facts(&old, &new);
+    broken_facts.iter().for_each(|fact| println!("- {fact}"));
     // A changed item appears on both sides.
-    let changed: BTreeSet<&str> = broken.iter().map(|fact| subject(fact)).collect();
-    let added = missing(&new, &old);
+    let changed_paths: BTreeSet<&str> = broken_facts.iter().map(|fact| subject(fact)).collect();
+    let added = missing_facts(&new, &old);
     let is_documented = |fact: &&&str| !new[**fact];
     let is_shown =
-        |fact: &&&str| show_new && is_documented(fact) || changed.contains(subject(fact));
+        |fact: &&&str| show_new && is_documented(fact) || changed_paths.contains(subject(fact));
     for fact in added.iter().filter(is_shown) {
         println!("+ {fact}");
     }
     let total = old.len();
-    let added = added.iter().filter(is_documented).count();
-    match broken.len() {
+    let added_count = added.iter().filter(is_documented).count();
+    match broken_facts.len() {
         0 => {
-            println!("no change breaks the {total} facts of the API at {revision}; {added} are new")
+            println!(
+                "no change breaks the {total} facts of the API at {revision}; {added_count} are new"
+            )
         }
         count => {
             bail!("{count} of {total} facts at {revision} no longer hold");
@@ -105,9 +107,9 @@ fn check(revision: &str, (old, new): (Facts, Facts), show_new: bool) -> Result<(
 fn comparable_facts(old: &[Value], new: &[Value], include_hidden: bool) -> (Facts, Facts) {
     let old = Crates::new(old);
     let new = Crates::new(new);
-    let mut required = collect_facts(&old, &old);
-    required.retain(|_, is_hidden| include_hidden || !*is_hidden);
-    (required, collect_facts(&new, &old))
+    let mut required_facts = collect_facts(&old, &old);
+    required_facts.retain(|_, is_hidden| include_hidden || !*is_hidden);
+    (required_facts, collect_facts(&new, &old))
 }
 
 /// The documented error enums in `new` that are exhaustive and that are not in `old` yet.
@@ -136,7 +138,7 @@ fn new_exhaustive_errors(old: &[Value], new: &[Value]) -> Vec<String> {
 }
 
 /// The facts that are missing from `others`.
-fn missing<'a>(facts: &'a Facts, others: &Facts) -> Vec<&'a str> {
+fn missing_facts<'a>(facts: &'a Facts, others: &Facts) -> Vec<&'a str> {
     let missing = facts.keys().filter(|fact| !others.contains_key(*fact));
     missing.map(String::as_str).collect()
 }
@@ -178,11 +180,11 @@ fn generate_rustdoc_json(source: &Path, dir: &Path) -> Result<()> {
         .filter_map(|package| Some((package.library?, package.features, package.is_internal)))
         .collect();
     let output = workspace::target().join("doc");
-    let partial = dir.with_file_name("partial");
+    let partial_dir = dir.with_file_name("partial");
     // None of these exists before the first run. Cargo runs rustdoc again for a crate whose pages are missing.
     let pages = libraries.iter().map(|(name, ..)| output.join(name));
-    for stale in pages.chain([dir.into(), partial.clone()]) {
-        let _ = fs::remove_dir_all(stale);
+    for stale_dir in pages.chain([dir.into(), partial_dir.clone()]) {
+        let _ = fs::remove_dir_all(stale_dir);
     }
 
     let mut cargo = workspace::cargo(workspace::DOC_ARGS);
@@ -200,16 +202,16 @@ fn generate_rustdoc_json(source: &Path, dir: &Path) -> Result<()> {
     workspace::run(&mut cargo)?;
 
     let error_context = || format!("cannot create {}", dir.display());
-    fs::create_dir(&partial).with_context(error_context)?;
+    fs::create_dir(&partial_dir).with_context(error_context)?;
     for (name, features, is_internal) in libraries {
         let file = format!("{name}.json");
         let json = workspace::read(&output.join(&file))?;
         let features = Value::from(features);
         let rest = json.strip_prefix('{').unwrap_or_default();
         let json = format!(r#"{{"features":{features},"internal":{is_internal},{rest}"#);
-        workspace::write(&partial.join(file), json)?;
+        workspace::write(&partial_dir.join(file), json)?;
     }
-    fs::rename(partial, dir).with_context(error_context)
+    fs::rename(partial_dir, dir).with_context(error_context)
 }
 
 /// Reads the rustdoc JSON files in a directory.

@@ -114,29 +114,29 @@ fn prepare_sources(files: &Paths, dir: &Path) -> Result<Vec<String>> {
 fn full_summary(summary: &str, files: &Paths) -> (String, Vec<String>) {
     let mut unlisted: BTreeSet<_> = files.iter().filter(|file| file.ends_with(".md")).collect();
     unlisted.remove(&format!("{DOCS}SUMMARY.md"));
-    let mut full = String::new();
+    let mut full_text = String::new();
     let mut problems = Vec::new();
     for line in summary.lines() {
         let Some((title, rest)) = line.split_once("](") else {
-            full += &format!("{line}\n");
+            full_text += &format!("{line}\n");
             continue;
         };
         let page = format!("{DOCS}{}", rest.trim_end_matches(')'));
         if unlisted.remove(&page) {
-            full += &format!("{title}]({page})\n");
+            full_text += &format!("{title}]({page})\n");
         } else {
             problems.push(format!("SUMMARY.md: {page} is missing, or listed twice"));
         }
     }
-    full += "\n# Repository\n\n- [READMEs and guides]()\n";
+    full_text += "\n# Repository\n\n- [READMEs and guides]()\n";
     for file in unlisted {
         if file.starts_with(DOCS) {
             problems.push(format!("{file} is not in SUMMARY.md"));
         }
         let title = file.trim_end_matches("/README.md");
-        full += &format!("  - [{title}]({file})\n");
+        full_text += &format!("  - [{title}]({file})\n");
     }
-    (full, problems)
+    (full_text, problems)
 }
 
 /// Finds the manual's pages that any file names by their full path, such as the runbook of an alert. Each line is
@@ -224,8 +224,8 @@ impl Site {
                     self.pages.insert(name.clone(), plain_page(&target, &text));
                     changed.insert(name);
                 }
-                let new = format!(" href=\"{}{suffix}{anchor}\"", path.trim_end_matches('/'));
-                html = html.replace(&format!(" href=\"{link}\""), &new);
+                let new_href = format!(" href=\"{}{suffix}{anchor}\"", path.trim_end_matches('/'));
+                html = html.replace(&format!(" href=\"{link}\""), &new_href);
                 changed.insert(page.clone());
             }
             self.pages.insert(page, html);
@@ -283,8 +283,9 @@ fn attributes<'a>(html: &'a str, name: &str) -> impl Iterator<Item = &'a str> {
 
 /// The links and embedded files of a page, except for absolute URLs.
 fn links(html: &str) -> BTreeSet<&str> {
-    let all = attributes(html, "href").chain(attributes(html, "src"));
-    all.filter(|link| !link.contains("://") && !link.starts_with("mailto:"))
+    let all_links = attributes(html, "href").chain(attributes(html, "src"));
+    all_links
+        .filter(|link| !link.contains("://") && !link.starts_with("mailto:"))
         .collect()
 }
 
@@ -343,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_needs_its_file_and_its_anchor() {
+    fn a_link_is_broken_unless_its_file_and_anchor_exist() {
         for (link, is_broken) in [
             ("#top", false),
             ("./a.png", false),

@@ -222,9 +222,12 @@ pub enum Workflow {
 
 /// Parses this process's command line, runs the command, and returns the exit status.
 ///
-/// A binary that implements a single command names it in `implied`; its command line holds only the arguments.
-pub fn run(implied: Option<&str>, run: impl FnOnce(XtaskCommand) -> Result<()>) -> ExitCode {
-    let args = implied.map(String::from).into_iter();
+/// A binary that implements a single command names it in `implied_command`; its command line holds only the arguments.
+pub fn run(
+    implied_command: Option<&str>,
+    run: impl FnOnce(XtaskCommand) -> Result<()>,
+) -> ExitCode {
+    let args = implied_command.map(String::from).into_iter();
     let args = move_subcommands_first(args.chain(env::args().skip(1)).collect());
     let name = args.first().map_or("", String::as_str);
     let outcome = match parse(&args) {

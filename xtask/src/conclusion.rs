@@ -21,8 +21,8 @@ impl Conclusion {
     /// The conclusion of a process with this exit code. A process that was killed by a signal has no exit code.
     pub fn from_exit_code(code: Option<i32>) -> Conclusion {
         let mut non_failures = [Conclusion::Passed, Conclusion::Skipped].into_iter();
-        let found = non_failures.find(|conclusion| Some(*conclusion as i32) == code);
-        found.unwrap_or(Conclusion::Failed)
+        let matching = non_failures.find(|conclusion| Some(*conclusion as i32) == code);
+        matching.unwrap_or(Conclusion::Failed)
     }
 }
 

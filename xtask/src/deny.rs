@@ -20,8 +20,8 @@ pub fn deny(skip_advisories: bool) -> Result<()> {
         return Ok(());
     }
     // The advisory database is not in a package registry, so some machines cannot fetch it.
-    let fetched = workspace::output_of(&mut command("fetch db"));
-    match workspace::or_skip(fetched.context("the database of advisories is out of reach"))? {
+    let fetch_result = workspace::output_of(&mut command("fetch db"));
+    match workspace::or_skip(fetch_result.context("the database of advisories is out of reach"))? {
         Some(_) => workspace::run(&mut command("--locked check --disable-fetch advisories")),
         None => Ok(()),
     }

@@ -1,12 +1,13 @@
 //! `cargo xtask layers [--at REVISION]`: checks that the workspace's crates and modules depend only on lower layers.
 //!
-//! 1. A crate does not depend on packages that are forbidden for its layer ([`FORBIDDEN_DEPENDENCIES`]).\n2. The
-//!    modules in a directory import only from sibling modules below them ([`MODULE_LAYERS`]).\n3. In other directories,
-//!    there are no import cycles between modules.\n4. The top level holds only the crates and a few well-known files.
-//!    The module file of `foo/` is `foo.rs`; in\n   tests it may be `foo/mod.rs`, where cargo requires that.\n5. The
-//!    lock file of the fuzz targets, which are a separate workspace, is up to date.\n6. `cargo xtask test CRATE` builds
-//!    dependencies with the same features as a build of the whole workspace.\n7. Nothing imports from a crate's
-//!    `compat` module, except to re-export an item under its released path.
+//! 1. A crate does not depend on packages that are forbidden for its layer ([`FORBIDDEN_DEPENDENCIES`]).
+//! 2. The modules in a directory import only from sibling modules below them ([`MODULE_LAYERS`]).
+//! 3. In other directories, there are no import cycles between modules.
+//! 4. The top level holds only the crates and a few well-known files. The module file of `foo/` is `foo.rs`; in tests
+//!    it may be `foo/mod.rs`, where cargo requires that.
+//! 5. The lock file of the fuzz targets, which are a separate workspace, is up to date.
+//! 6. `cargo xtask test CRATE` builds dependencies with the same features as a build of the whole workspace.
+//! 7. Nothing imports from a crate's `compat` module, except to re-export an item under its released path.
 //!
 //! With a revision, only the imports of that revision are checked.
 
@@ -214,15 +215,20 @@ pub fn layers(revision: Option<String>) -> Result<()> {
             let tree = command_output(&format!("cargo tree -p {package} -e normal --prefix none"))?;
             problems.extend(package_problems(package, forbidden, &tree));
         }
-        let tree = "cargo tree -e normal,build,dev --prefix none --format {p}:{f}";
+        let tree_command = "cargo tree -e normal,build,dev --prefix none --format {p}:{f}";
         problems.extend(feature_problems(
-            &command_output(&format!("{tree} --workspace --all-features"))?,
-            &command_output(&format!("{tree} {}", workspace::WORKSPACE_FEATURES))?,
+            &command_output(&format!("{tree_command} --workspace --all-features"))?,
+            &command_output(&format!("{tree_command} {}", workspace::WORKSPACE_FEATURES))?,
         ));
         problems.extend(layout_problems(&command_output("git ls-files")?));
         // No other build updates this file.
-        let lock = "cargo update --workspace --locked --manifest-path xtask/fuzz/Cargo.toml";
-        problems.extend(command_output(lock).err().map(|error| format!("{error:#}")));
+        let lock_check_command =
+            "cargo update --workspace --locked --manifest-path xtask/fuzz/Cargo.toml";
+        problems.extend(
+            command_output(lock_check_command)
+                .err()
+                .map(|error| format!("{error:#}")),
+        );
     }
     for problem in &problems {
         println!("layers: {problem}");
@@ -263,7 +269,7 @@ fn import_problems(module_layers: &[(&str, &str)], edges: &BTreeSet<ImportEdge>)
             file,
         } = edge;
         match (level(from), level(to)) {
-            (Some(above), Some(below)) if above < below => {}
+            (Some(from_level), Some(to_level)) if from_level < to_level => {}
             (Some(_), Some(_)) => problems.push(format!(
                 "{file} imports from {to}, which is not below {from}"
             )),
@@ -307,8 +313,8 @@ fn package_problems(package: &str, forbidden: &str, tree: &str) -> Vec<String> {
         tree.lines()
             .any(|line| line.split(' ').next() == Some(*name))
     };
-    let found = forbidden.split(' ').filter(is_in_tree);
-    found
+    let present_packages = forbidden.split(' ').filter(is_in_tree);
+    present_packages
         .map(|name| format!("{package} depends on {name}; `cargo tree -p {package} -e normal -i {name}` shows why"))
         .collect()
 }

@@ -30,8 +30,8 @@ pub fn macos() -> Result<()> {
 /// Returns the toolchain's rustc if it has the target installed, and otherwise rustc from conda-forge.
 fn find_or_install_rustc() -> Result<PathBuf> {
     let prefix = workspace::target().join("macos");
-    let installed = prefix.join("bin/rustc");
-    let mut candidates = ["rustc".into(), installed.clone()].into_iter();
+    let conda_rustc = prefix.join("bin/rustc");
+    let mut candidates = ["rustc".into(), conda_rustc.clone()].into_iter();
     if let Some(rustc) = candidates.find(|rustc| has_target(rustc)) {
         return Ok(rustc);
     }
@@ -45,7 +45,7 @@ fn find_or_install_rustc() -> Result<PathBuf> {
     workspace::output_of(create.arg(prefix).args(["rust", &library])).with_context(|| {
         format!("this needs `rustup target add {TARGET}`, or micromamba and conda-forge")
     })?;
-    Ok(installed)
+    Ok(conda_rustc)
 }
 
 fn has_target(rustc: &Path) -> bool {

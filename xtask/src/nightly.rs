@@ -73,21 +73,22 @@ fn commit_seed() -> Result<u64> {
 /// Substitutes the seed into a job's command line. A failed job keeps its previous seed, because otherwise the next
 /// commit would hide the failure.
 fn command_line(job: &str, last_run: Option<RunRecord>, seed: u64) -> String {
-    if let Some(failed) = last_run.filter(|last| last.conclusion != Conclusion::Passed) {
-        return failed.command_line;
+    if let Some(failed_run) = last_run.filter(|last| last.conclusion != Conclusion::Passed) {
+        return failed_run.command_line;
     }
     let mut bits = seed;
-    let word = |word: &str| match word.strip_prefix("SEED+").map(str::parse::<u64>) {
-        Some(Ok(count)) => format!("{seed}..{}", seed + count),
-        _ => match word.split_once('|') {
-            Some((left, right)) => {
-                bits /= 2;
-                [left, right][bits as usize % 2].into()
-            }
-            None => word.replace("SEED", &seed.to_string()),
-        },
-    };
-    Vec::from_iter(job.split(' ').map(word)).join(" ")
+    let expand_word =
+        |expand_word: &str| match expand_word.strip_prefix("SEED+").map(str::parse::<u64>) {
+            Some(Ok(count)) => format!("{seed}..{}", seed + count),
+            _ => match expand_word.split_once('|') {
+                Some((left, right)) => {
+                    bits /= 2;
+                    [left, right][bits as usize % 2].into()
+                }
+                None => expand_word.replace("SEED", &seed.to_string()),
+            },
+        };
+    Vec::from_iter(job.split(' ').map(expand_word)).join(" ")
 }
 
 #[cfg(test)]
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn the_gate_has_every_part_of_interop() {
+    fn default_jobs_include_every_interop_part() {
         let gate = jobs::GATE.concat().concat();
         for part in cli::InteropPart::value_variants() {
             let job = format!("interop {part:?}").to_lowercase();

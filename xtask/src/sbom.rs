@@ -136,7 +136,7 @@ fn packages() -> Result<Vec<Value>> {
 }
 
 /// Also searches subdirectories, because some crates bundle a C library with its own licence.
-fn find_licences(dir: &Path, found: &mut Vec<PathBuf>) -> std::io::Result<()> {
+fn find_licences(dir: &Path, licence_files: &mut Vec<PathBuf>) -> std::io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().to_lowercase();
@@ -144,9 +144,9 @@ fn find_licences(dir: &Path, found: &mut Vec<PathBuf>) -> std::io::Result<()> {
             .iter()
             .any(|prefix| name.starts_with(prefix));
         if entry.file_type()?.is_dir() {
-            find_licences(&entry.path(), found)?;
+            find_licences(&entry.path(), licence_files)?;
         } else if is_licence_name && !name.ends_with(".rs") {
-            found.push(entry.path());
+            licence_files.push(entry.path());
         }
     }
     Ok(())

@@ -78,29 +78,29 @@ impl Series {
 
     /// Runs this binary with the given command line and saves the result under `name`. A failed workflow is not an
     /// error. The `workflows` binary must already be built.
-    pub fn run_as(&self, name: &str, line: &str, has_low_priority: bool) -> Result<()> {
+    pub fn run_as(&self, name: &str, command_line: &str, has_low_priority: bool) -> Result<()> {
         let mut command = workspace::command("nice -n");
         command.arg(if has_low_priority { "15" } else { "0" });
         // Otherwise the child would wait for cargo's lock while a concurrent job builds.
         command.env("XTASK_BUILT", "1");
         self.run_and_record(
             name,
-            line,
-            command.arg(&self.executable).args(line.split(' ')),
+            command_line,
+            command.arg(&self.executable).args(command_line.split(' ')),
         )
     }
 
-    fn run_and_record(&self, name: &str, line: &str, command: &mut Command) -> Result<()> {
-        println!("== {line}");
+    fn run_and_record(&self, name: &str, command_line: &str, command: &mut Command) -> Result<()> {
+        println!("== {command_line}");
         let commit = clean_commit().ok().flatten();
         let started = Instant::now();
-        let code = run(line, command, &self.file(name, "log"))? as u8;
+        let code = run(command_line, command, &self.file(name, "log"))? as u8;
         let commit = commit.filter(|commit| clean_commit().ok().flatten().as_ref() == Some(commit));
         let commit = commit.as_deref().unwrap_or(UNCOMMITTED);
         let seconds = started.elapsed().as_secs();
         workspace::write(
             &self.file(name, "result"),
-            format!("{code} {seconds} {commit} {line}"),
+            format!("{code} {seconds} {commit} {command_line}"),
         )
     }
 
@@ -148,7 +148,7 @@ pub fn clean_commit() -> Result<Option<String>> {
 }
 
 /// Runs a command with its output redirected to `log`, and prints the log's last line every minute.
-fn run(line: &str, command: &mut Command, log: &Path) -> Result<Conclusion> {
+fn run(command_line: &str, command: &mut Command, log: &Path) -> Result<Conclusion> {
     workspace::log_to(command, log)?;
     let mut process = Process::start(command)?;
     let started = Instant::now();
@@ -158,15 +158,15 @@ fn run(line: &str, command: &mut Command, log: &Path) -> Result<Conclusion> {
         let last_line = output.lines().last().unwrap_or_default();
         if let Ok(status) = exit_status {
             let conclusion = Conclusion::from_exit_code(status.code());
-            println!("{conclusion}: {line}: {last_line:.150}");
+            println!("{conclusion}: {command_line}: {last_line:.150}");
             return Ok(conclusion);
         }
         println!(
-            "{:>4} min: {line}: {last_line:.150}",
+            "{:>4} min: {command_line}: {last_line:.150}",
             started.elapsed().as_secs() / 60
         );
     }
-    println!("failed: {line} did not end within {WORKFLOW_TIMEOUT:?}");
+    println!("failed: {command_line} did not end within {WORKFLOW_TIMEOUT:?}");
     // Kill any members that it started, because they would disturb later workflows.
     let _ = workspace::command(&format!("pkill -KILL -P {}", process.child.id())).status();
     Ok(Conclusion::Failed)

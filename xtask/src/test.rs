@@ -63,7 +63,7 @@ pub fn test(options: cli::Test) -> Result<()> {
     let started = Instant::now();
     let mut jobs_by_binary = Vec::new();
     let mut exclusive_jobs = Vec::new();
-    let mut skipped = BTreeMap::new();
+    let mut skipped_counts = BTreeMap::new();
     for binary in artifacts.iter().filter_map(TestBinary::new) {
         let mut jobs = Vec::new();
         for (name, requirement) in binary
@@ -74,7 +74,7 @@ pub fn test(options: cli::Test) -> Result<()> {
             match requirement {
                 None if options.ignored => {}
                 Some(requirement) if !(options.all || options.ignored) => {
-                    *skipped.entry(requirement).or_insert(0) += 1
+                    *skipped_counts.entry(requirement).or_insert(0) += 1
                 }
                 Some(requirement) if requirement == IDLE_CORES => {
                     exclusive_jobs.push(binary.job(&name))
@@ -99,7 +99,7 @@ pub fn test(options: cli::Test) -> Result<()> {
             .any(|pattern| job.name.contains(pattern))
     });
     if let (Some(filter), 0) = (filter, jobs.len() + exclusive_jobs.len()) {
-        match skipped.keys().next() {
+        match skipped_counts.keys().next() {
             Some(requirement) => {
                 bail!("the tests with `{filter}` in their names need {requirement}; add --all")
             }
@@ -113,40 +113,47 @@ pub fn test(options: cli::Test) -> Result<()> {
     pool.stop_on_signals()?;
     pool.run(jobs, concurrency.max(1))?;
     pool.run(exclusive_jobs, 1)?;
-    summarize(&pool, &skipped, started.elapsed())
+    summarize(&pool, &skipped_counts, started.elapsed())
 }
 
 /// Spreads each binary's tests evenly over the run, so that tests that mostly wait overlap with CPU-bound ones.
 fn interleave<T>(jobs_by_binary: Vec<Vec<T>>) -> Vec<T> {
-    let mut positioned = Vec::new();
+    let mut tests_with_position = Vec::new();
     for tests in jobs_by_binary {
         let count = tests.len() as f64;
-        positioned.extend(
+        tests_with_position.extend(
             tests
                 .into_iter()
                 .enumerate()
                 .map(|(index, test)| (index as f64 / count, test)),
         );
     }
-    positioned.sort_by(|(a, _), (b, _)| a.total_cmp(b));
-    positioned.into_iter().map(|(_, test)| test).collect()
+    tests_with_position.sort_by(|(a, _), (b, _)| a.total_cmp(b));
+    tests_with_position
+        .into_iter()
+        .map(|(_, test)| test)
+        .collect()
 }
 
-/// Prints the summary. `skipped` counts the second-tier tests that did not run, by requirement.
-fn summarize(pool: &Pool, skipped: &BTreeMap<String, usize>, elapsed: Duration) -> Result<()> {
+/// Prints the summary. `skipped_counts` counts the second-tier tests that did not run, by requirement.
+fn summarize(
+    pool: &Pool,
+    skipped_counts: &BTreeMap<String, usize>,
+    elapsed: Duration,
+) -> Result<()> {
     let passed = pool.passed;
     let failed = pool.failures.len();
     println!(
         "\nThe tests took {} s.\n{passed} passed, {failed} failed",
         elapsed.as_secs()
     );
-    if !skipped.is_empty() {
+    if !skipped_counts.is_empty() {
         let requirements = Vec::from_iter(
-            skipped
+            skipped_counts
                 .iter()
                 .map(|(requirement, count)| format!("{requirement} ({count})")),
         );
-        let count: usize = skipped.values().sum();
+        let count: usize = skipped_counts.values().sum();
         println!(
             "{count} more did not run, because they need: {}.",
             requirements.join(", ")

@@ -93,7 +93,7 @@ pub fn up(options: cli::Up) -> Result<()> {
         if workspace::is_installed("curl") {
             print_stream_request(cluster)?;
         }
-        let dir = cluster.members[0].log.with_file_name("");
+        let dir = cluster.members[0].log_path.with_file_name("");
         println!("\nTheir data and logs are in {}", dir.display());
         println!("Ctrl-C stops them, and deletes that folder.");
         let signals = Signals::new([SIGINT, SIGTERM]);
@@ -136,8 +136,8 @@ fn enable_backup(member: &mut Member) -> Result<String> {
 /// Waits until the backup has data, verifies it, and returns example commands for it.
 fn backup_hints(server: &Path, url: &str, member: &Member) -> Result<[Hint; 2]> {
     eventually(BACKUP_TIMEOUT, || {
-        let covered = member.metric("node_bin_backup_covered_timestamp_seconds");
-        ensure!(covered > Some(0.0), "the backup covers nothing");
+        let covered_timestamp = member.metric("node_bin_backup_covered_timestamp_seconds");
+        ensure!(covered_timestamp > Some(0.0), "the backup covers nothing");
         Ok(())
     })?;
     let run = |args: &[&str]| {
@@ -177,10 +177,10 @@ fn put_and_get(gateways: &[Gateway]) -> Result<()> {
         let value = format!("put via member {writer}");
         gateway.put(&key, &value)?;
         for (reader, gateway) in gateways.iter().enumerate() {
-            let found = gateway.get(&key)?;
+            let read_value = gateway.get(&key)?;
             ensure!(
-                found.as_ref() == Some(&value),
-                "{key}, {value}, reads {found:?} via member {reader}"
+                read_value.as_ref() == Some(&value),
+                "{key}, {value}, reads {read_value:?} via member {reader}"
             );
         }
     }
@@ -266,9 +266,10 @@ fn shell_quote(arg: impl ToString) -> String {
 
 /// Returns a shell command that puts `greeting` through one member's JSON gateway and reads it through another's.
 fn gateway_request(cluster: &Cluster) -> String {
-    let [put, get] = [0, 1].map(|member| format!("{}/v3/kv", cluster.members[member].client_url));
+    let [put_url, get_url] =
+        [0, 1].map(|member| format!("{}/v3/kv", cluster.members[member].client_url));
     format!(
-        r#"curl -sw '\n' {put}/put -d '{{"key":"Z3JlZXRpbmc=","value":"aGVsbG8="}}' --next -sw '\n' {get}/range -d '{{"key":"Z3JlZXRpbmc="}}'"#
+        r#"curl -sw '\n' {put_url}/put -d '{{"key":"Z3JlZXRpbmc=","value":"aGVsbG8="}}' --next -sw '\n' {get_url}/range -d '{{"key":"Z3JlZXRpbmc="}}'"#
     )
 }
 
@@ -327,16 +328,16 @@ fn check_member_streams(
 ) -> Result<()> {
     let scrape = http_client::get(&format!("{client_url}/metrics"))?;
     let sum = |metric| scrape::sum(&scrape, metric).unwrap_or_default();
-    let attached = sum("rafthttp_stream_attached");
+    let attached_streams = sum("rafthttp_stream_attached");
     let expected = 2 * (MEMBERS - 1);
     ensure!(
-        attached == expected as f64,
-        "{name} has {attached} outgoing streams attached, not {expected}"
+        attached_streams == expected as f64,
+        "{name} has {attached_streams} outgoing streams attached, not {expected}"
     );
     // Sent link heartbeats are attributed to their receiver, but received ones are not attributed to any member, so two
     // followers may show no bytes received from each other.
-    let sent = scrape::select(&scrape, "etcd_network_peer_sent_bytes_total");
-    let peers_sent_to = sent.filter(|sample| sample.value > 0.0).count();
+    let sent_samples = scrape::select(&scrape, "etcd_network_peer_sent_bytes_total");
+    let peers_sent_to = sent_samples.filter(|sample| sample.value > 0.0).count();
     if peers_sent_to != MEMBERS - 1 {
         bail!("{name} has sent bytes to {peers_sent_to} other members");
     }

@@ -62,9 +62,10 @@ pub fn check_crates(options: cli::CheckCrates) -> Result<()> {
     let minimal = options.minimal.then_some("--no-default-features");
     let mut names = options.crates;
     if names.is_empty() {
-        let all = workspace::packages(&workspace::root())?.into_iter();
+        let packages = workspace::packages(&workspace::root())?.into_iter();
         names.extend(
-            all.filter(|package| package.is_published)
+            packages
+                .filter(|package| package.is_published)
                 .map(|package| package.name),
         );
     }

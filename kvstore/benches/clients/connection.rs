@@ -1,7 +1,7 @@
-//! A connection to one member, for calls with little overhead.
+//! A low-overhead gRPC connection to one member.
 //!
-//! It sends each request in one write, as etcd's Go client does. tonic's client writes head, message and end
-//! separately, which wakes the server three times per put.
+//! It sends each request in one write, as etcd's Go client does. tonic's client writes the headers, the message and the
+//! end of the stream separately, which wakes the server three times per put.
 
 use std::{sync::Arc, time::Duration};
 
@@ -34,7 +34,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const RPC_TIMEOUT: Duration = Duration::from_secs(8);
 /// Bytes before each gRPC message: one flag and four bytes of length.
 pub(crate) const PREFIX_BYTES: usize = 5;
-/// HTTP/2 window of streams and connection.
+/// The HTTP/2 flow control window, for both streams and the connection.
 const WINDOW_BYTES: u32 = 4 << 20;
 
 /// A connection. Clones share it.
@@ -125,12 +125,18 @@ impl Connection {
         A::decode(message.freeze()).map_err(error_text)
     }
 
-    /// Sends a request and reads all responses, without a deadline. Unless `is_last`, the stream of requests stays open.
-    pub(crate) async fn exchange(&self, path: &str, request: Bytes, is_last: bool) -> BenchResult {
+    /// Sends a request and reads all responses, without a deadline. The request stream stays open unless
+    /// `end_of_stream` is set.
+    pub(crate) async fn exchange(
+        &self,
+        path: &str,
+        request: Bytes,
+        end_of_stream: bool,
+    ) -> BenchResult {
         let (response, mut body) = self.start_rpc(path).await?;
-        body.send_data(request, is_last).map_err(error_text)?;
+        body.send_data(request, end_of_stream).map_err(error_text)?;
         let response = response.await.map_err(error_text)?;
-        // An error has its status in the first headers.
+        // An error response carries its status in the initial headers.
         match status(response.headers()) {
             Some(status) => status,
             None => drain_body(response.into_body()).await.map(drop),
@@ -148,7 +154,7 @@ where
         .initial_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES);
     let (requests, connection) = builder.handshake(stream).await.map_err(error_text)?;
-    // When the connection ends, all its calls fail.
+    // When the connection closes, all of its RPCs fail.
     tokio::spawn(connection);
     Ok(requests)
 }
@@ -179,7 +185,7 @@ pub(crate) fn framed(message: &impl Message) -> Bytes {
     frame.freeze()
 }
 
-/// Reads a response to its end. Returns its length in bytes, or the error of the call.
+/// Reads a response body to the end. Returns its length in bytes, or the RPC's error.
 pub(crate) async fn drain_body(body: RecvStream) -> BenchResult<usize> {
     let mut bytes = 0;
     read_body(body, |data| bytes += data.len()).await?;
@@ -200,7 +206,7 @@ async fn read_body(mut body: RecvStream, mut on_chunk: impl FnMut(Bytes)) -> Ben
     outcome.unwrap_or_else(|| Err("a response without a status".into()))
 }
 
-/// The status of a call, if the headers contain it.
+/// Returns the gRPC status, if the headers contain one.
 pub(crate) fn status(headers: &HeaderMap) -> Option<BenchResult> {
     let status = headers.get("grpc-status")?;
     Some(match status.as_bytes() {

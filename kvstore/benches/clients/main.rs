@@ -1,7 +1,7 @@
-//! Clients that put, read and watch: the load of `cargo xtask bench`.
+//! The load generator for `cargo xtask bench`: clients that put, read and watch.
 //!
-//! The program reads a [`Load`] as JSON from stdin. It prints a line when the measurement begins, and the results as
-//! JSON when it ends. It is a separate program so that it can be optimised: slow clients would hide the speed of the
+//! It reads a [`Load`] as JSON from stdin, prints a line when the measurement starts, and prints the results as JSON
+//! when it finishes. It is a separate binary so that it can be optimised: slow clients would hide the speed of the
 //! server. It lives in this crate because it needs only the protobuf messages, which build quickly.
 
 mod connection;
@@ -36,7 +36,7 @@ enum Load {
     Burst(rpcs::Burst),
     /// Put at a fixed rate.
     Paced(paced::Load),
-    /// Renew the leases of Kubernetes' nodes, and watch them.
+    /// Renew and watch Kubernetes node leases.
     Nodes(nodes::Load),
     /// Put a key and wait for the event, one after the other.
     PutToEvent(watches::PutToEvent),
@@ -113,11 +113,11 @@ async fn snapshot(url: &str) -> BenchResult<Value> {
 }
 
 /// Returns the median and the 99th percentile of the latencies, in microseconds.
-fn percentiles(mut times: Vec<Duration>) -> Value {
-    times.sort_unstable();
+fn percentiles(mut latencies: Vec<Duration>) -> Value {
+    latencies.sort_unstable();
     let percentile = |fraction: f64| {
-        let time = times.get((times.len() as f64 * fraction) as usize);
-        time.map_or(0.0, |time| time.as_secs_f64() * 1e6)
+        let latency = latencies.get((latencies.len() as f64 * fraction) as usize);
+        latency.map_or(0.0, |latency| latency.as_secs_f64() * 1e6)
     };
     json!({ "p50": percentile(0.5), "p99": percentile(0.99) })
 }

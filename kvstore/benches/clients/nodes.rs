@@ -36,7 +36,7 @@ const END_KEY: &str = "/registry/leases/kube-node-lease0";
 const POOL_NODES: u64 = 1000;
 /// A kubelet waits up to this fraction longer than its interval, so the order of the renewals keeps changing.
 const JITTER: f64 = 0.04;
-/// Keys in one transaction that creates them, and in one page of a list.
+/// The number of keys created per transaction, and the number of keys per list page.
 const CREATE_BATCH_KEYS: usize = 100;
 const PAGE_KEYS: i64 = 10_000;
 /// Timeout for the entire load.
@@ -54,7 +54,7 @@ pub(crate) struct Load {
     value_bytes: usize,
 }
 
-/// A lease. The order is that of the renewals.
+/// A node lease, ordered by when its renewal is due.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Lease {
     due: Reverse<i64>,
@@ -62,7 +62,7 @@ struct Lease {
     revision: i64,
 }
 
-/// The leases that wait for their renewal. Time is counted in revisions.
+/// The leases that are waiting for renewal. Time is measured in revisions.
 struct Schedule {
     leases: BinaryHeap<Lease>,
     jitter_max: i64,
@@ -76,7 +76,7 @@ impl Schedule {
         self.leases.push(Lease { due, key, revision });
     }
 
-    /// The next lease, unless all updates have begun.
+    /// Returns the next lease to renew, or `None` once all updates have started.
     fn take(&mut self) -> Option<Lease> {
         self.updates_left = self.updates_left.checked_sub(1)?;
         self.leases.pop()
@@ -93,8 +93,8 @@ struct Kubelets {
 /// Runs the load until all events have arrived and the compaction has ended. Returns the time of the updates, their
 /// latencies, and the delays of their events.
 pub(crate) async fn run(load: Load) -> BenchResult<Value> {
-    let measured = timeout(LOAD_TIMEOUT, measure(load)).await;
-    measured.map_err(|_| format!("the load took longer than {LOAD_TIMEOUT:?}"))?
+    let result = timeout(LOAD_TIMEOUT, measure(load)).await;
+    result.map_err(|_| format!("the load took longer than {LOAD_TIMEOUT:?}"))?
 }
 
 async fn measure(load: Load) -> BenchResult<Value> {
@@ -102,9 +102,9 @@ async fn measure(load: Load) -> BenchResult<Value> {
     for url in &load.urls {
         connections.push(Connection::open(url, None).await?);
     }
-    let first = connections.first().ok_or("there is no URL")?;
-    create(first, &load).await?;
-    let (schedule, revision) = list(first, &load).await?;
+    let first_connection = connections.first().ok_or("there is no URL")?;
+    create(first_connection, &load).await?;
+    let (schedule, revision) = list(first_connection, &load).await?;
     let mut watches = Vec::new();
     for connection in &connections {
         let watch = request::with_prev_kv(request::watch(FIRST_KEY, END_KEY, revision + 1));
@@ -131,7 +131,7 @@ async fn measure(load: Load) -> BenchResult<Value> {
         ))
     };
     let compaction = request::physical_compaction(revision);
-    let compaction = first.request_response::<CompactionResponse>(COMPACT, &compaction);
+    let compaction = first_connection.request_response::<CompactionResponse>(COMPACT, &compaction);
     let ((latencies, elapsed), delays, _) =
         tokio::try_join!(updates, collect_durations(watchers), compaction)?;
     Ok(json!({
@@ -194,29 +194,29 @@ impl Kubelets {
 async fn collect_durations(
     mut tasks: JoinSet<BenchResult<Vec<Duration>>>,
 ) -> BenchResult<Vec<Duration>> {
-    let mut times = Vec::new();
-    while let Some(joined) = tasks.join_next().await {
-        times.append(&mut joined.map_err(error_text)??);
+    let mut durations = Vec::new();
+    while let Some(result) = tasks.join_next().await {
+        durations.append(&mut result.map_err(error_text)??);
     }
-    Ok(times)
+    Ok(durations)
 }
 
-/// The key of a node's lease, with a name as GKE makes them. Numbers that follow each other are in different pools.
+/// Returns the key of a node's lease, with a GKE-style node name. Consecutive node numbers are in different pools.
 fn key(node: u64, nodes: u64) -> String {
     let pools = nodes.div_ceil(POOL_NODES);
-    let scrambled = |number: u64| number.wrapping_mul(0x9e37_79b9) as u32;
+    let scramble = |number: u64| number.wrapping_mul(0x9e37_79b9) as u32;
     let pool = node % pools;
     let index_in_pool = node / pools;
-    let group = scrambled(pool + 1);
-    let suffix = scrambled(index_in_pool) as u16;
+    let group = scramble(pool + 1);
+    let suffix = scramble(index_in_pool) as u16;
     format!("{FIRST_KEY}gke-production-pool-{pool}-{group:08x}-{suffix:04x}")
 }
 
-/// Creates all leases, unless they exist; those of a smaller cluster are among them. Also leaves as much history as a run
-/// does.
+/// Creates all leases unless they already exist. The leases of a smaller cluster are a subset of them. Also leaves as
+/// much history behind as one run does.
 async fn create(connection: &Connection, load: &Load) -> BenchResult {
-    let count = request::count_only(request::range(FIRST_KEY, END_KEY));
-    let existing: RangeResponse = connection.request_response(RANGE, &count).await?;
+    let count_request = request::count_only(request::range(FIRST_KEY, END_KEY));
+    let existing: RangeResponse = connection.request_response(RANGE, &count_request).await?;
     if existing.count as u64 == load.nodes {
         return Ok(());
     }

@@ -33,11 +33,11 @@ use crate::{
 /// The range of the keys that are read.
 const FIRST_KEY: &str = "bench/";
 const END_KEY: &str = "bench0";
-/// How often one transaction reads all keys.
+/// The number of times that one transaction reads all keys.
 const READS_PER_TXN: usize = 100;
 /// Delay after an error.
 const ERROR_BACKOFF: Duration = Duration::from_millis(100);
-/// Memory for the requests of all clients. Beyond it, clients put the same keys.
+/// Memory budget for the requests of all clients. If it would be exceeded, several clients put the same key.
 const REQUESTS_BYTES_MAX: usize = 64 << 20;
 
 /// A group of clients that target one member.
@@ -46,7 +46,7 @@ pub(crate) struct Load {
     url: String,
     /// The local address of the connections, which tells these clients apart from others.
     source: Ipv4Addr,
-    work: Work,
+    work: Workload,
     /// With the gateway, each client has a connection of its own.
     gateway: bool,
     /// Whether each connection reads only 1 MB a second.
@@ -58,7 +58,7 @@ pub(crate) struct Load {
 
 #[derive(Clone, Copy, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Work {
+enum Workload {
     /// Reads all keys.
     List,
     /// Reads all keys many times in one transaction.
@@ -91,10 +91,14 @@ struct ClientGroup {
 pub(crate) async fn run(load: Load) -> BenchResult<Value> {
     let clients = load.connections * load.clients_per_connection;
     let distinct_requests = match load.work {
-        Work::Put(bytes) => clients.min(REQUESTS_BYTES_MAX / bytes),
+        Workload::Put(bytes) => clients.min(REQUESTS_BYTES_MAX / bytes),
         _ => 1,
     };
-    let encode = if load.gateway { as_json } else { as_protobuf };
+    let encode = if load.gateway {
+        encode_json
+    } else {
+        encode_protobuf
+    };
     let group = Arc::new(ClientGroup {
         requests: (0..distinct_requests)
             .map(|key| encode(load.work, key))
@@ -119,7 +123,7 @@ pub(crate) async fn run(load: Load) -> BenchResult<Value> {
     sleep(Duration::from_millis(load.length_ms)).await;
     let done = group.done.load(Relaxed);
     let bytes = match load.work {
-        Work::Put(bytes) => done * bytes as u64,
+        Workload::Put(bytes) => done * bytes as u64,
         _ => group.received_bytes.load(Relaxed),
     };
     Ok(json!({
@@ -168,10 +172,10 @@ impl ClientGroup {
             let group = Arc::clone(self);
             let connection = connection.clone();
             let EncodedRequest { path, body } = self.requests[client % self.requests.len()].clone();
-            let is_last = !matches!(self.load.work, Work::Watch);
+            let end_of_stream = !matches!(self.load.work, Workload::Watch);
             clients.spawn(async move {
                 while connection.is_ready().await {
-                    let result = connection.exchange(path, body.clone(), is_last).await;
+                    let result = connection.exchange(path, body.clone(), end_of_stream).await;
                     group.record_result(result).await;
                 }
             });
@@ -184,7 +188,7 @@ impl ClientGroup {
     async fn run_gateway_client(&self, client: usize) -> BenchResult {
         let handshake = http1::handshake(TokioIo::new(self.connect().await?));
         let (mut sender, connection) = handshake.await.map_err(error_text)?;
-        // It ends with the sender.
+        // The task exits when the sender is dropped.
         tokio::spawn(connection);
         let EncodedRequest { path, body } = &self.requests[client % self.requests.len()];
         loop {
@@ -227,19 +231,19 @@ impl ClientGroup {
     }
 }
 
-fn as_protobuf(work: Work, key: usize) -> EncodedRequest {
+fn encode_protobuf(workload: Workload, key: usize) -> EncodedRequest {
     let list = request::range(FIRST_KEY, END_KEY);
-    let (path, body) = match work {
-        Work::List => (RANGE, framed(&list)),
-        Work::Txn => {
+    let (path, body) = match workload {
+        Workload::List => (RANGE, framed(&list)),
+        Workload::Txn => {
             let txn = request::txn(vec![list; READS_PER_TXN]);
             ("/etcdserverpb.KV/Txn", framed(&txn))
         }
-        Work::Put(bytes) => (
+        Workload::Put(bytes) => (
             PUT,
             put(format!("busy/{key}").into(), vec![b'v'; bytes].into()),
         ),
-        Work::Watch => {
+        Workload::Watch => {
             let create = request::create_watch(request::watch(FIRST_KEY, END_KEY, 1));
             ("/etcdserverpb.Watch/Watch", framed(&create))
         }
@@ -247,21 +251,21 @@ fn as_protobuf(work: Work, key: usize) -> EncodedRequest {
     EncodedRequest { path, body }
 }
 
-fn as_json(work: Work, key: usize) -> EncodedRequest {
+fn encode_json(workload: Workload, key: usize) -> EncodedRequest {
     let base64 = |bytes: &str| BASE64_STANDARD.encode(bytes);
     let mut list = json!({ "key": base64(FIRST_KEY), "range_end": base64(END_KEY) });
-    let (path, body) = match work {
-        Work::List => ("/v3/kv/range", list),
-        Work::Txn => {
+    let (path, body) = match workload {
+        Workload::List => ("/v3/kv/range", list),
+        Workload::Txn => {
             let reads = vec![json!({ "request_range": list }); READS_PER_TXN];
             ("/v3/kv/txn", json!({ "success": reads }))
         }
-        Work::Put(bytes) => {
+        Workload::Put(bytes) => {
             let key = base64(&format!("busy/{key}"));
             let value = base64(&"v".repeat(bytes));
             ("/v3/kv/put", json!({ "key": key, "value": value }))
         }
-        Work::Watch => {
+        Workload::Watch => {
             list["start_revision"] = 1.into();
             ("/v3/watch", json!({ "create_request": list }))
         }

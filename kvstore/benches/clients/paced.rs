@@ -36,17 +36,17 @@ pub(crate) async fn run(load: Load) -> BenchResult<Value> {
     let connection = Connection::open(&load.url, None).await?;
     let value = Bytes::from(vec![b'w'; load.value_bytes]);
     let period = Duration::from_secs(1) / PUTS_PER_CLIENT_PER_SECOND;
-    let count = load.puts_per_second / PUTS_PER_CLIENT_PER_SECOND;
+    let client_count = load.puts_per_second / PUTS_PER_CLIENT_PER_SECOND;
     let successes = Arc::new(AtomicU64::new(0));
     let mut clients = JoinSet::<()>::new();
     println!("measuring");
     let started = Instant::now();
-    for number in 0..count {
+    for number in 0..client_count {
         let url = load.url.clone();
         let mut connection = connection.clone();
         let request = put(format!("writer/{number}").into(), value.clone());
         let mut ticks =
-            tokio::time::interval_at((started + period * number / count).into(), period);
+            tokio::time::interval_at((started + period * number / client_count).into(), period);
         let successes = successes.clone();
         clients.spawn(async move {
             loop {

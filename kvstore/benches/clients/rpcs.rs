@@ -31,7 +31,7 @@ pub(crate) struct Load {
     operation: Operation,
     /// URLs of the members. The connections are distributed over them.
     urls: Vec<String>,
-    /// PEM certificate of the servers' authority. Without it there is no TLS.
+    /// The servers' CA certificate in PEM format. Without it, TLS is not used.
     authority: Option<String>,
     pub connections: usize,
     clients_per_connection: usize,
@@ -59,22 +59,23 @@ pub(crate) async fn run(load: Load) -> BenchResult<Value> {
         ..Default::default()
     });
     let mut clients = Clients::default();
-    for (connection, url) in (0..load.connections).zip(load.urls.iter().cycle()) {
-        let shared = Connection::open(url, load.authority.as_deref()).await?;
-        if connection == 0 {
-            let first = put(READ_KEY.into(), value.clone());
-            shared.unary(PUT, first).await?;
+    for (connection_index, url) in (0..load.connections).zip(load.urls.iter().cycle()) {
+        let connection = Connection::open(url, load.authority.as_deref()).await?;
+        if connection_index == 0 {
+            let initial_put = put(READ_KEY.into(), value.clone());
+            connection.unary(PUT, initial_put).await?;
         }
         for client in 0..load.clients_per_connection {
-            let shared = shared.clone();
+            let connection = connection.clone();
             let value = value.clone();
             let range = range.clone();
             if let Operation::Put = load.operation {
-                let key =
-                    move |sequence| format!("bench/{connection}/{client}/{}", sequence % 1000);
-                clients.put(shared, value, key);
+                let key = move |sequence| {
+                    format!("bench/{connection_index}/{client}/{}", sequence % 1000)
+                };
+                clients.put(connection, value, key);
             } else {
-                clients.start(shared, RANGE, move |_| range.clone());
+                clients.start(connection, RANGE, move |_| range.clone());
             }
         }
     }
@@ -113,17 +114,19 @@ pub(crate) async fn burst(load: Burst) -> BenchResult<Value> {
     let started = Instant::now();
     let value = Bytes::from(vec![b'v'; load.value_bytes]);
     let mut clients = JoinSet::<BenchResult>::new();
-    for (connection, shared) in connections.iter().enumerate() {
+    for (connection_index, connection) in connections.iter().enumerate() {
         for client in 0..load.clients_per_connection {
-            let shared = shared.clone();
+            let connection = connection.clone();
             let value = value.clone();
             clients.spawn(async move {
                 for sequence in 0..load.puts_per_client {
                     let key = format!(
-                        "burst/{connection}/{client}/{}",
+                        "burst/{connection_index}/{client}/{}",
                         sequence % load.keys_per_client
                     );
-                    shared.unary(PUT, put(key.into(), value.clone())).await?;
+                    connection
+                        .unary(PUT, put(key.into(), value.clone()))
+                        .await?;
                 }
                 Ok(())
             });
@@ -137,7 +140,7 @@ pub(crate) async fn burst(load: Burst) -> BenchResult<Value> {
     Ok(json!({ "seconds": started.elapsed().as_secs_f64() }))
 }
 
-/// The request of a put.
+/// Returns a framed put request.
 pub(crate) fn put(key: Bytes, value: Bytes) -> Bytes {
     framed(&PutRequest {
         key,
@@ -204,8 +207,8 @@ impl Clients {
     pub(crate) async fn stop(mut self) -> BenchResult<Vec<CompletedRpc>> {
         self.stop.store(true, Ordering::Relaxed);
         let mut rpcs = Vec::new();
-        while let Some(joined) = self.tasks.join_next().await {
-            rpcs.append(&mut joined.map_err(error_text)??);
+        while let Some(result) = self.tasks.join_next().await {
+            rpcs.append(&mut result.map_err(error_text)??);
         }
         Ok(rpcs)
     }

@@ -55,20 +55,20 @@ pub(crate) async fn connect(
 impl AsyncRead for Reader {
     fn poll_read(
         mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
+        cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if let Some(delay) = &mut self.delay {
-            ready!(delay.as_mut().poll(context));
+            ready!(delay.as_mut().poll(cx));
         }
         let before = buffer.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        let read = buffer.filled().len() - before;
-        self.received_bytes.fetch_add(read as u64, Relaxed);
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+        let bytes_read = buffer.filled().len() - before;
+        self.received_bytes.fetch_add(bytes_read as u64, Relaxed);
         if let Some(delay) = &mut self.delay {
             delay
                 .as_mut()
-                .reset(Instant::now() + SLOW_DELAY_PER_BYTE * read as u32);
+                .reset(Instant::now() + SLOW_DELAY_PER_BYTE * bytes_read as u32);
         }
         Poll::Ready(Ok(()))
     }

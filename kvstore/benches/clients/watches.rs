@@ -100,8 +100,8 @@ pub(crate) async fn fan_out(load: FanOut) -> BenchResult<Value> {
     let mut readers = JoinSet::<BenchResult>::new();
     for _ in 0..load.streams {
         let connection = Connection::open(&load.url, None).await?;
-        let watcher = request::watch(&load.key, "", 0);
-        let mut watch = Watch::open(&connection, watcher, load.watchers_per_stream).await?;
+        let create_request = request::watch(&load.key, "", 0);
+        let mut watch = Watch::open(&connection, create_request, load.watchers_per_stream).await?;
         let events = events.clone();
         readers.spawn(async move {
             loop {
@@ -121,7 +121,7 @@ pub(crate) async fn fan_out(load: FanOut) -> BenchResult<Value> {
     let started = Instant::now();
     tokio::select! {
         () = load.span.wait_until_end() => {}
-        Some(joined) = readers.join_next() => joined.map_err(error_text)??,
+        Some(result) = readers.join_next() => result.map_err(error_text)??,
     }
     let results = json!({
         "events": events.load(Ordering::Relaxed) - before,
@@ -141,14 +141,14 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// Opens a stream with this many equal watchers.
+    /// Opens a stream with `watchers` identical watchers.
     pub(crate) async fn open(
         connection: &Connection,
-        watcher: WatchCreateRequest,
+        create_request: WatchCreateRequest,
         watchers: usize,
     ) -> BenchResult<Watch> {
         let (response, mut requests) = connection.start_rpc("/etcdserverpb.Watch/Watch").await?;
-        let create = framed(&request::create_watch(watcher));
+        let create = framed(&request::create_watch(create_request));
         for _ in 0..watchers {
             requests
                 .send_data(create.clone(), false)
@@ -183,7 +183,7 @@ impl Watch {
         Ok(())
     }
 
-    /// Counts what the next part of the stream contains.
+    /// Counts the events and created watchers in the next chunk of the stream.
     async fn next(&mut self) -> BenchResult<ResponseCounts> {
         let mut counts = ResponseCounts::default();
         self.for_each_message(|_, message| counts.add(message).map_err(error_text))
@@ -191,7 +191,8 @@ impl Watch {
         Ok(counts)
     }
 
-    /// Waits for the next part of the stream. Calls `visit` for each message that it completes, with the buffer that holds it.
+    /// Waits for the next chunk of the stream. Calls `visit` for each message that the chunk completes, with the buffer
+    /// that holds the message.
     pub(crate) async fn for_each_message(
         &mut self,
         mut visit: impl FnMut(&Bytes, &[u8]) -> BenchResult,
@@ -219,7 +220,7 @@ impl Watch {
     }
 }
 
-/// The contents of responses.
+/// Counts of what the watch responses contain.
 #[derive(Default)]
 struct ResponseCounts {
     /// Number of created watchers.

@@ -61,7 +61,7 @@ pub(super) struct Writer {
     /// Pages of the current bucket list, as (first page, length).
     bucket_list: Vec<(u64, u64)>,
     /// Length of the file in bytes.
-    reserved: u64,
+    reserved_bytes: u64,
     /// File length in pages according to each of the two meta pages, as (older, newer).
     meta_high_waters: (u64, u64),
     /// Whether a write has failed, leaving the on-disk contents unknown.
@@ -84,16 +84,16 @@ struct Pending {
 }
 
 impl Writer {
-    /// Creates the writer for a file of `reserved` bytes whose bucket list occupies the pages in `bucket_list`. `meta_high_waters` is the
-    /// file length in pages according to the older and the newer meta page.
+    /// Creates the writer for a file of length `reserved_bytes` whose bucket list occupies the pages in `bucket_list`.
+    /// `meta_high_waters` is the file length in pages according to the older and the newer meta page.
     pub(crate) fn new(
         bucket_list: Vec<(u64, u64)>,
-        reserved: u64,
+        reserved_bytes: u64,
         meta_high_waters: (u64, u64),
     ) -> Writer {
         Writer {
             bucket_list,
-            reserved,
+            reserved_bytes,
             meta_high_waters,
             ..Writer::default()
         }
@@ -181,10 +181,10 @@ impl Writer {
     pub(crate) fn truncate(&mut self, file: &PageFile, bytes: u64) -> Result<bool, BoltError> {
         // Either meta page may be the newest after a crash, so the file must be long enough for both.
         let end = self.meta_high_waters.0.max(self.meta_high_waters.1) * file.page_size as u64;
-        let new_len = end.max(self.reserved.saturating_sub(bytes));
-        if new_len < self.reserved {
+        let new_len = end.max(self.reserved_bytes.saturating_sub(bytes));
+        if new_len < self.reserved_bytes {
             // Even if the call fails, the file may already be shorter.
-            self.reserved = new_len;
+            self.reserved_bytes = new_len;
             let started = Instant::now();
             file.disk.truncate(new_len)?;
             self.disk_time += started.elapsed();
@@ -194,7 +194,7 @@ impl Writer {
 
     /// Returns the file length in pages, including the space preallocated after the last page.
     pub(crate) fn reserved_pages(&self, page_size: usize) -> u64 {
-        self.reserved / page_size as u64
+        self.reserved_bytes / page_size as u64
     }
 
     /// Overwrites the free pages in `pages` with zeros and syncs the file. Stops after about `bytes` and leaves the
@@ -215,8 +215,8 @@ impl Writer {
             let end = run.end.min(run.start + remaining).min(pages.end);
             if let Some(len @ 1..) = end.checked_sub(run.start) {
                 let zeros = &zeros[..len as usize * page_size];
-                let written = file.disk.write(run.start * page_size as u64, zeros);
-                written.map_err(|error| self.handle_write_error(error))?;
+                let result = file.disk.write(run.start * page_size as u64, zeros);
+                result.map_err(|error| self.handle_write_error(error))?;
                 remaining = remaining - len;
                 has_written = true;
             }
@@ -227,9 +227,9 @@ impl Writer {
 
     fn sync(&mut self, file: &PageFile) -> Result<(), BoltError> {
         let started = Instant::now();
-        let synced = file.disk.sync();
+        let result = file.disk.sync();
         self.disk_time += started.elapsed();
-        Ok(synced.inspect_err(|_| self.has_failed = true)?)
+        Ok(result.inspect_err(|_| self.has_failed = true)?)
     }
 
     /// Handles a failed page write. A full disk is recoverable, because nothing has changed; any other error is fatal.
@@ -263,7 +263,7 @@ pub(super) struct Transaction<'a> {
     /// New branches and outlines, which are added to the cache when the transaction commits.
     to_cache: Vec<PageOrOutline>,
     /// Maximum file length in pages. A write that would exceed it fails as if the disk were full.
-    pub ceiling: u64,
+    pub max_pages: u64,
     /// If set, leaves get their optimal length even if they then fit into no run of free pages and the file has to
     /// grow.
     pub packs_tightly: bool,
@@ -287,7 +287,7 @@ impl<'a> Transaction<'a> {
             buffer_page: 0,
             removed: Vec::new(),
             to_cache: Vec::new(),
-            ceiling: u64::MAX,
+            max_pages: u64::MAX,
             packs_tightly: false,
         }
     }
@@ -332,9 +332,9 @@ impl<'a> Transaction<'a> {
         sum(&self.removed) > sum(self.writer.freelist.allocated())
     }
 
-    /// Returns whether the transaction needs more pages than its ceiling allows.
+    /// Returns whether the transaction needs more pages than `max_pages` allows.
     pub(crate) fn is_too_large(&self) -> bool {
-        self.writer.freelist.high_water() > self.ceiling
+        self.writer.freelist.high_water() > self.max_pages
     }
 
     /// Reads a page and removes it from the database as of this transaction.
@@ -427,15 +427,15 @@ impl<'a> Transaction<'a> {
         let offset = self.buffer_page * self.page_size() as u64;
         self.reserve(offset + self.buffer.len() as u64)?;
         // No committed transaction refers to these pages, so a failed write cannot corrupt anything.
-        let written = self.file.disk.write(offset, &self.buffer);
-        written.map_err(|error| self.writer.handle_write_error(error))?;
+        let result = self.file.disk.write(offset, &self.buffer);
+        result.map_err(|error| self.writer.handle_write_error(error))?;
         self.buffer.clear();
         Ok(())
     }
 
     /// Grows the file to at least `end` bytes, and preallocates more if the disk has space.
     fn reserve(&mut self, end: u64) -> Result<(), BoltError> {
-        if end <= self.writer.reserved {
+        if end <= self.writer.reserved_bytes {
             return Ok(());
         }
         let disk = &self.file.disk;
@@ -445,7 +445,8 @@ impl<'a> Transaction<'a> {
             Err(error) if is_disk_full(&error) => disk.reserve(end).map(|()| end),
             other => other.map(|()| preallocated_end),
         };
-        self.writer.reserved = reserved.map_err(|error| self.writer.handle_write_error(error))?;
+        self.writer.reserved_bytes =
+            reserved.map_err(|error| self.writer.handle_write_error(error))?;
         Ok(())
     }
 
@@ -480,8 +481,8 @@ impl<'a> Transaction<'a> {
         let meta = new_meta(self.page_size(), root, high_water, self.txid);
         let number = self.txid % 2;
         let offset = number * self.page_size() as u64;
-        let written = self.file.disk.write(offset, &meta.encode(number));
-        written.inspect_err(|_| self.writer.has_failed = true)?;
+        let result = self.file.disk.write(offset, &meta.encode(number));
+        result.inspect_err(|_| self.writer.has_failed = true)?;
         self.sync()?;
         self.writer.meta_high_waters = (self.writer.meta_high_waters.1, high_water);
         Ok(meta)

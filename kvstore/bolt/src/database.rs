@@ -172,7 +172,7 @@ impl Database {
         let (before, readers) = self.readers.current();
         let txid = before.txid + 1;
         let size = before.high_water;
-        let (ceiling, rejection) = match limit.map(|bytes| bytes / self.file.page_size as u64) {
+        let (max_pages, rejection) = match limit.map(|bytes| bytes / self.file.page_size as u64) {
             Some(limit) if writer.is_blocked_by_readers(&self.file, txid, &readers) => (
                 size.max(limit * PINNED_LIMIT_PERCENT / 100),
                 CommitOutcome::Held,
@@ -187,10 +187,10 @@ impl Database {
             _ => (u64::MAX, CommitOutcome::TooLarge),
         };
         let mut txn = Transaction::begin(&self.file, writer, txid, &readers);
-        txn.ceiling = ceiling;
-        let applied = apply(&mut txn, &before, changes);
-        let applied = applied.and_then(|buckets| commit_buckets(&mut txn, buckets));
-        match applied {
+        txn.max_pages = max_pages;
+        let result = apply(&mut txn, &before, changes);
+        let result = result.and_then(|buckets| commit_buckets(&mut txn, buckets));
+        match result {
             Ok(state) => self.publish(writer, state),
             Err(error) => {
                 let is_too_large = txn.is_too_large();
@@ -273,7 +273,7 @@ impl Database {
 pub struct UncheckedDatabase(Arc<PageFile>);
 
 impl UncheckedDatabase {
-    /// See [`Database::state`].
+    /// See [`Database::open`].
     pub fn open(path: &Path, cache_bytes: usize) -> Result<Self, BoltError> {
         if !exists(path)? {
             let temp_path = with_suffix(path, ".tmp.new");
@@ -301,8 +301,8 @@ impl UncheckedDatabase {
         Ok(Self(Arc::new(PageFile::new(disk, cache_bytes)?)))
     }
 
-    /// Calls `read` with a view like that of [`FileView::peek`]. It is only lent, because it does not protect its pages
-    /// from later commits.
+    /// Calls `read` with a view like that of [`FileView::peek`]. The view is only borrowed, because it does not protect
+    /// its pages from later commits.
     pub fn peek<T>(&self, read: impl FnOnce(&FileView) -> T) -> Result<T, BoltError> {
         let readers = Readers::new(open::peek(&self.0)?);
         Ok(read(&FileView::new(self.0.clone(), Arc::new(readers))))
@@ -355,11 +355,11 @@ pub(super) fn spare_pages(limit: u64) -> u64 {
 }
 
 fn is_valid_size(change: &Change<'_>) -> bool {
-    let value = match change.edit {
+    let value_len = match change.edit {
         Edit::Put(value) => value.len(),
         Edit::Delete | Edit::Keep => 0,
     };
-    (1..=KEY_BYTES_MAX).contains(&change.key.len()) && value <= VALUE_BYTES_MAX
+    (1..=KEY_BYTES_MAX).contains(&change.key.len()) && value_len <= VALUE_BYTES_MAX
 }
 
 /// Formats an empty database that has no buckets.
@@ -387,8 +387,8 @@ fn update_buckets(
     changes: &[BucketChanges<'_>],
 ) -> Result<(), BoltError> {
     for (name, changes) in changes {
-        let found = buckets.binary_search_by(|bucket| bucket.name[..].cmp(name));
-        let index = match found {
+        let search_result = buckets.binary_search_by(|bucket| bucket.name[..].cmp(name));
+        let index = match search_result {
             Ok(index) => index,
             Err(index) => {
                 let bucket = Bucket {

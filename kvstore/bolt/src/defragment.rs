@@ -62,7 +62,7 @@ pub struct Defragmentation {
     /// Whether the current round has committed a transaction that packed or moved pages.
     has_written: bool,
     /// Maximum number of leaves per commit. Set once a commit has turned out too large.
-    leaves_max: Option<usize>,
+    max_leaves: Option<usize>,
     /// File size in bytes that the commits must stay below.
     limit: Option<u64>,
     /// Whether an attempt to grow the file has failed because the disk was full.
@@ -133,8 +133,8 @@ impl Defragmentation {
             rounds.slide = rounds.slide + 1;
             rounds.move_down = 0;
             // If the start of the file is already dense, leave it in place.
-            let from = database.writer.lock().freelist.after_free_pages(slack / 4);
-            Phase::Slide(from..end)
+            let start = database.writer.lock().freelist.after_free_pages(slack / 4);
+            Phase::Slide(start..end)
         } else if !self.pack_plan.is_empty() && rounds.pack < MAX_PACK_ROUNDS {
             rounds.pack += 1;
             Phase::Pack
@@ -145,7 +145,7 @@ impl Defragmentation {
 
     /// Returns the maximum file length in pages during defragmentation. Half of the space below the limit is left for
     /// other writers.
-    fn ceiling(&self, database: &Database) -> u64 {
+    fn max_pages(&self, database: &Database) -> u64 {
         let Usage { end, used, .. } = database.usage();
         let base = self.initial_pages.max(used);
         let growth = GROWTH_PAGES.max(base / GROWTH_DIVISOR);
@@ -174,7 +174,7 @@ struct Rounds {
 enum Phase {
     #[default]
     Start,
-    Survey,
+    Scan,
     /// Frees the pages released by the last round, and then chooses the next round.
     ReleasePending {
         commits: u32,
@@ -214,9 +214,9 @@ impl Database {
         if progress.is_waiting {
             return Ok(false);
         }
-        let before = self.writer.lock().disk_time;
+        let disk_time_before = self.writer.lock().disk_time;
         let is_complete = self.defragment_step(progress)?;
-        progress.disk_time = self.writer.lock().disk_time - before;
+        progress.disk_time = self.writer.lock().disk_time - disk_time_before;
         match is_complete && progress.has_given_up {
             true => Err(BoltError::Full),
             false => Ok(is_complete),
@@ -262,10 +262,10 @@ impl Database {
     fn defragment_step(&self, progress: &mut Defragmentation) -> Result<bool, BoltError> {
         match progress.phase.clone() {
             Phase::Start => {
-                (progress.initial_pages, progress.phase) = (self.usage().end, Phase::Survey)
+                (progress.initial_pages, progress.phase) = (self.usage().end, Phase::Scan)
             }
-            Phase::Survey => {
-                if progress.pack_plan.survey(&self.file, self.view().state())? {
+            Phase::Scan => {
+                if progress.pack_plan.scan(&self.file, self.view().state())? {
                     self.end_round(progress);
                 }
             }
@@ -286,7 +286,7 @@ impl Database {
                 // Do not move a page towards the end of the file until the pages released by the last commit are free.
                 // They may enlarge the free space in front of that page enough to hold it.
                 let on_blocked = match self.can_reuse_released_pages(progress) {
-                    true => OnBlocked::Evacuate(progress.ceiling(self)),
+                    true => OnBlocked::Evacuate(progress.max_pages(self)),
                     false => OnBlocked::Stop,
                 };
                 self.move_batch(progress, pages, on_blocked)?;
@@ -346,27 +346,27 @@ impl Database {
 
     /// Repacks the next batch of leaves, as far as the limit on the file's growth allows.
     fn pack_batch(&self, progress: &mut Defragmentation) -> Result<(), BoltError> {
-        let leaves_max = progress.leaves_max.unwrap_or(usize::MAX);
+        let max_leaves = progress.max_leaves.unwrap_or(usize::MAX);
         let Some(batch) =
-            (progress.pack_plan).next_batch(&self.file, self.view().state(), leaves_max)?
+            (progress.pack_plan).next_batch(&self.file, self.view().state(), max_leaves)?
         else {
             self.end_round(progress);
             return Ok(());
         };
-        let ceiling = progress.ceiling(self);
+        let max_pages = progress.max_pages(self);
         let can_reuse_pages = self.can_reuse_released_pages(progress);
         let mut is_too_large = false;
-        let packed = self.transact(|txn, before| {
-            txn.ceiling = ceiling;
-            let packed = batch.pack(txn, before);
+        let result = self.transact(|txn, before| {
+            txn.max_pages = max_pages;
+            let result = batch.pack(txn, before);
             is_too_large = txn.is_too_large();
-            packed
+            result
         });
-        match packed {
+        match result {
             Ok(txid) => {
                 progress.last_write_txid = txid.unwrap_or(progress.last_write_txid);
                 progress.has_written |= txid.is_some();
-                progress.leaves_max = progress.leaves_max.map(|max| max.saturating_mul(2));
+                progress.max_leaves = progress.max_leaves.map(|max| max.saturating_mul(2));
                 progress.pack_plan.advance_past(batch);
             }
             Err(BoltError::Full) => {
@@ -377,7 +377,7 @@ impl Database {
                 } else if free > slack(used) || batch.keys.len() <= 2 {
                     self.end_round(progress);
                 } else {
-                    progress.leaves_max = Some(batch.keys.len().div_ceil(2));
+                    progress.max_leaves = Some(batch.keys.len().div_ceil(2));
                 }
             }
             Err(error) => return Err(error),

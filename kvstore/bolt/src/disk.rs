@@ -129,13 +129,22 @@ impl Disk for DatabaseFile {
     }
 
     fn reserve(&self, len: u64) -> io::Result<()> {
-        let from = self.size()?;
-        if from >= len {
+        let current_len = self.size()?;
+        if current_len >= len {
             return Ok(());
         }
-        match retry_on_intr(|| fallocate(&self.0, FallocateFlags::empty(), from, len - from)) {
-            Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => write_zeros(self, from, len),
-            reserved => Ok(reserved?),
+        match retry_on_intr(|| {
+            fallocate(
+                &self.0,
+                FallocateFlags::empty(),
+                current_len,
+                len - current_len,
+            )
+        }) {
+            Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => {
+                write_zeros(self, current_len, len)
+            }
+            result => Ok(result?),
         }
     }
 

@@ -198,11 +198,11 @@ impl PageFile {
         let bytes = Bytes::from(bytes);
         let mut pages = VecDeque::with_capacity(numbers.len());
         for number in numbers {
-            let from = (number - first) as usize * self.page_size;
-            let header = Header::parse(number, &bytes[from..], self.page_size, high_water)?;
-            let to = from + header.pages as usize * self.page_size;
-            pages.push_back(if to <= bytes.len() {
-                Page::parse(number, header, bytes.slice(from..to))?.into()
+            let start = (number - first) as usize * self.page_size;
+            let header = Header::parse(number, &bytes[start..], self.page_size, high_water)?;
+            let end = start + header.pages as usize * self.page_size;
+            pages.push_back(if end <= bytes.len() {
+                Page::parse(number, header, bytes.slice(start..end))?.into()
             } else {
                 read_one(self, number, high_water)?
             });

@@ -57,6 +57,6 @@ pub fn sync_parent(path: &Path) -> io::Result<()> {
     match File::open(dir.unwrap_or(Path::new(".")))?.sync_all() {
         // Some file systems, such as SMB and shared folders of virtual machines, cannot sync a directory.
         Err(error) if matches!(error.kind(), InvalidInput | Unsupported) => Ok(()),
-        synced => synced,
+        result => result,
     }
 }

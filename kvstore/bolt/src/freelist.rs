@@ -101,14 +101,14 @@ impl Freelist {
 
     /// Returns the page that [`Self::allocate`] would allocate, which is the high-water mark if no free run is long enough.
     pub(crate) fn find_free_run(&mut self, pages: u64) -> u64 {
-        let shorter = self.search_hints.range(..=pages).map(|(_, from)| *from);
-        let mut from = shorter.max().unwrap_or(0);
+        let shorter_run_hints = self.search_hints.range(..=pages).map(|(_, from)| *from);
+        let mut from = shorter_run_hints.max().unwrap_or(0);
         let first_page = loop {
             let Some(start) = self.next(from, true) else {
                 break self.high_water;
             };
             match (start..start + pages).find(|page| !self.is_free(*page)) {
-                Some(used) => from = used,
+                Some(used_page) => from = used_page,
                 None => break start,
             }
         };
@@ -209,9 +209,9 @@ fn first_bit(words: &[u64], from: u64, is_set: bool) -> Option<u64> {
     // Ignore the bits before `from` in its word.
     let mut mask = u64::MAX << (from % WORD_BITS);
     while let Some(word) = words.get(index) {
-        let wanted = mask & if is_set { *word } else { !*word };
-        if wanted != 0 {
-            return Some(index as u64 * WORD_BITS + u64::from(wanted.trailing_zeros()));
+        let matching_bits = mask & if is_set { *word } else { !*word };
+        if matching_bits != 0 {
+            return Some(index as u64 * WORD_BITS + u64::from(matching_bits.trailing_zeros()));
         }
         mask = u64::MAX;
         index += 1;

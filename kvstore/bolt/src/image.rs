@@ -63,8 +63,8 @@ impl Image {
         let starts = match self.starts.get() {
             Some(starts) => starts,
             None => {
-                let found = find_page_starts(file, state)?;
-                self.starts.get_or_init(|| found)
+                let starts = find_page_starts(file, state)?;
+                self.starts.get_or_init(|| starts)
             }
         };
         let page_size = file.page_size as u64;
@@ -73,25 +73,33 @@ impl Image {
         let first = starts.partition_point(|start| offset(start) < read_offset);
         // The bytes before the first page that starts in this buffer are either free space or the tail of an earlier
         // page. In the latter case, that page is loaded in full below.
-        if let Some(from) = starts.get(first).map(offset).filter(|from| *from < end) {
-            read_or_zeros(file, from, &mut buffer[(from - read_offset) as usize..])?;
+        if let Some(page_offset) = starts
+            .get(first)
+            .map(offset)
+            .filter(|page_offset| *page_offset < end)
+        {
+            read_or_zeros(
+                file,
+                page_offset,
+                &mut buffer[(page_offset - read_offset) as usize..],
+            )?;
         }
         let starts = starts[first.saturating_sub(1)..].iter();
         let mut validated_len = 0;
         for start in starts.take_while(|start| offset(start) < end) {
             let number = start.number();
-            let from = offset(start);
-            let buffered = from
+            let page_offset = offset(start);
+            let buffered = page_offset
                 .checked_sub(read_offset)
                 .map(|position| &buffer[position as usize..]);
             let mut header = [0; PAGE_HEADER_SIZE];
             match buffered.and_then(<[u8]>::first_chunk) {
-                Some(read) => header = *read,
-                None => read_or_zeros(file, from, &mut header)?,
+                Some(bytes) => header = *bytes,
+                None => read_or_zeros(file, page_offset, &mut header)?,
             }
             let header = Header::parse(number, &header, file.page_size, state.high_water)?;
             let len = header.pages * page_size;
-            if from + len <= read_offset {
+            if page_offset + len <= read_offset {
                 continue;
             }
             let page_bytes = buffered.and_then(|buffered| buffered.get(..len as usize));
@@ -100,19 +108,19 @@ impl Image {
                 Some(page_bytes) => {
                     Page::parse(number, header, Bytes::copy_from_slice(page_bytes))?
                 }
-                None => self.load(file, state, number, from + len > end)?,
+                None => self.load(file, state, number, page_offset + len > end)?,
             };
             if PageStart::from_page(&page) != *start {
                 let reason = "the page's first key does not match its parent page";
                 return Err(corrupt_page(number, reason));
             }
-            let position = from.saturating_sub(read_offset) as usize;
+            let position = page_offset.saturating_sub(read_offset) as usize;
             let free = buffer.get_mut(validated_len..position);
             free.ok_or(corrupt_page(number, "the page is referenced twice"))?
                 .fill(0);
             let bytes = page
                 .as_ref()
-                .get(read_offset.saturating_sub(from) as usize..);
+                .get(read_offset.saturating_sub(page_offset) as usize..);
             let bytes = bytes.ok_or(corrupt_page(
                 number,
                 "the page changed on disk unexpectedly",
@@ -204,7 +212,7 @@ fn read_or_zeros(file: &PageFile, offset: u64, buffer: &mut [u8]) -> io::Result<
         match file.disk.read(offset, within_file) {
             // The file was truncated after its size was read, so try again.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
-            read => return read,
+            result => return result,
         }
     }
 }

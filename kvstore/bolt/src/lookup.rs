@@ -39,13 +39,13 @@ impl Lookup<'_, '_> {
                 "expected a branch page, found a leaf page",
             ));
         }
-        let mut found = find_in_leaf(page, self.keys, keys);
+        let mut matches = find_in_leaf(page, self.keys, keys);
         Ok(match node {
             PageOrOutline::Page(leaf) => {
-                found.try_for_each(|(index, position)| (self.visit)(index, leaf.row(position).1))
+                matches.try_for_each(|(index, position)| (self.visit)(index, leaf.row(position).1))
             }
             PageOrOutline::Outline(outline) => {
-                let (indexes, positions): (Vec<_>, Vec<_>) = found.unzip();
+                let (indexes, positions): (Vec<_>, Vec<_>) = matches.unzip();
                 let values = self.file.values(outline, &positions, self.high_water)?;
                 let mut rows = indexes.into_iter().zip(values);
                 rows.try_for_each(|(index, value)| (self.visit)(index, &value))

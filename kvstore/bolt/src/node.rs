@@ -164,24 +164,24 @@ impl Node {
 
     /// Serializes the page of an inline bucket. It is covered by the checksum of the enclosing page.
     pub(crate) fn encode_inline(&self) -> Vec<u8> {
-        let mut image = Vec::new();
-        self.encode(0, 0, 0, &mut image);
-        image
+        let mut bytes = Vec::new();
+        self.encode(0, 0, 0, &mut bytes);
+        bytes
     }
 
-    /// Appends the rendered page to `out`, without padding. A node without elements is a leaf.
+    /// Appends the serialized page to `out`, without padding. A node without elements is a leaf.
     fn encode(&self, number: u64, overflow: usize, gap: usize, out: &mut Vec<u8>) {
-        let kind = if self.is_branch() {
+        let flags = if self.is_branch() {
             BRANCH_PAGE_FLAG
         } else {
             LEAF_PAGE_FLAG
         };
         // `Packer` limits the size of a node, so neither cast can truncate.
-        write_page_header(out, number, kind, self.len() as u16, overflow as u32);
-        let elements = self.len() * ELEMENT_SIZE;
+        write_page_header(out, number, flags, self.len() as u16, overflow as u32);
+        let headers_len = self.len() * ELEMENT_SIZE;
         for (index, header) in self.headers.iter().enumerate() {
             // Offsets are relative to the element itself.
-            let distance = (elements - index * ELEMENT_SIZE + gap + header.offset) as u32;
+            let distance = (headers_len - index * ELEMENT_SIZE + gap + header.offset) as u32;
             let key_len = header.key_len as u32;
             let value_len = header.value_len as u32;
             let fields = match header.kind {
@@ -197,7 +197,7 @@ impl Node {
         out.extend_from_slice(&self.data);
     }
 
-    /// Appends the rendered page to `out`, padded to whole pages and with its checksum.
+    /// Appends the serialized page to `out`, padded to whole pages and with its checksum.
     pub(crate) fn encode_pages(&self, number: u64, page_size: usize, out: &mut Vec<u8>) {
         let start = out.len();
         let pages = self.pages(page_size);
@@ -219,12 +219,12 @@ pub(super) fn write_checksum(page: &mut [u8]) {
 pub(super) fn write_page_header(
     page: &mut Vec<u8>,
     number: u64,
-    kind: u16,
+    flags: u16,
     count: u16,
     overflow: u32,
 ) {
     page.extend(number.to_le_bytes());
-    page.extend(kind.to_le_bytes());
+    page.extend(flags.to_le_bytes());
     page.extend(count.to_le_bytes());
     page.extend(overflow.to_le_bytes());
 }
@@ -259,14 +259,14 @@ impl Packer {
         element: Element<'_>,
         may_grow: impl FnOnce(usize, usize) -> bool,
     ) -> Option<Node> {
-        let complete = if self.can_add(&element, may_grow) {
+        let completed_node = if self.can_add(&element, may_grow) {
             None
         } else {
             let full = std::mem::take(&mut self.current);
             self.full.replace(full)
         };
         self.current.push(element);
-        complete
+        completed_node
     }
 
     fn can_add(&self, element: &Element<'_>, may_grow: impl FnOnce(usize, usize) -> bool) -> bool {
@@ -280,12 +280,12 @@ impl Packer {
         if node.len() == usize::from(u16::MAX) - 1 {
             return false;
         }
-        let added = ELEMENT_SIZE + element.key.len() + element.value.len();
-        let bytes = node.size() + added;
+        let added_bytes = ELEMENT_SIZE + element.key.len() + element.value.len();
+        let bytes = node.size() + added_bytes;
         if bytes + GAP_SIZE + TRAILER_SIZE <= page_size {
             return true;
         }
-        if !is_leaf || node.size().max(added) >= DEDICATED_LEAF_PAGES * page_size {
+        if !is_leaf || node.size().max(added_bytes) >= DEDICATED_LEAF_PAGES * page_size {
             return false;
         }
         let pages = node.pages(page_size);

@@ -36,8 +36,8 @@ pub(super) fn open(
     visit: &mut VisitLeaf<'_>,
 ) -> Result<(State, Writer), BoltError> {
     let (newest, older) = read_metas(|offset, buffer| file.disk.read(offset, buffer))?;
-    let reserved = file.disk.size()?;
-    let mut walk = Walk::new(file, &newest, reserved)?;
+    let file_len = file.disk.size()?;
+    let mut walk = Walk::new(file, &newest, file_len)?;
     let state = walk.check_bucket_list(&newest)?;
     for bucket in &state.buckets {
         if let Root::Tree(root) = bucket.root {
@@ -58,7 +58,7 @@ pub(super) fn open(
         }
     }
     let meta_high_waters = (older.map_or(0, |older| older.high_water), newest.high_water);
-    let mut writer = Writer::new(walk.bucket_list, reserved, meta_high_waters);
+    let mut writer = Writer::new(walk.bucket_list, file_len, meta_high_waters);
     // If bbolt stored a freelist, its pages must not be reused yet. After a crash, the meta page that points to them
     // may become the current one again.
     let mut freelist = walk.freelist;
@@ -78,7 +78,7 @@ pub(super) fn open(
             file,
             high_water: newest.high_water,
             freelist,
-            found: Vec::new(),
+            runs: Vec::new(),
         };
         if let Err(error) = older_pages.collect_pages(&older) {
             // Corruption in the previous commit only matters if the newest meta page is lost. In that case, the next
@@ -86,7 +86,7 @@ pub(super) fn open(
             tracing::debug!(%error, "the state before the last commit is damaged");
         }
         freelist = older_pages.freelist;
-        for pages in older_pages.found {
+        for pages in older_pages.runs {
             pending.push((newest.txid.saturating_sub(1), pages));
         }
     }
@@ -130,7 +130,7 @@ struct Walk<'f> {
     bucket_list: Vec<(u64, u64)>,
     pages: ReadAhead<'f>,
     /// Number of branches and leaves loaded so far.
-    loaded: u64,
+    loaded_count: u64,
     /// When the progress was last logged.
     last_logged_at: Instant,
 }
@@ -158,7 +158,7 @@ impl<'f> Walk<'f> {
             freelist,
             bucket_list: Vec::new(),
             pages: ReadAhead::new(file, meta.high_water),
-            loaded: 0,
+            loaded_count: 0,
             last_logged_at: Instant::now(),
         })
     }
@@ -195,8 +195,8 @@ impl<'f> Walk<'f> {
         if number < self.high_water && !self.freelist.is_free(number) {
             return Err(corrupt_page(number, "the page is referenced twice"));
         }
-        self.loaded += 1;
-        if self.loaded.is_multiple_of(PAGES_PER_CLOCK_READ)
+        self.loaded_count += 1;
+        if self.loaded_count.is_multiple_of(PAGES_PER_CLOCK_READ)
             && self.last_logged_at.elapsed() >= PROGRESS_INTERVAL
         {
             self.last_logged_at = Instant::now();
@@ -295,7 +295,7 @@ struct OlderPages<'f> {
     file: &'f PageFile,
     high_water: u64,
     freelist: Freelist,
-    found: Vec<(u64, u64)>,
+    runs: Vec<(u64, u64)>,
 }
 
 impl OlderPages<'_> {
@@ -332,7 +332,7 @@ impl OlderPages<'_> {
         if depth > DEPTH_MAX || !self.freelist.mark_used(number, pages) {
             return Err(corrupt_page(number, "the page is referenced twice"));
         }
-        self.found.push((number, pages));
+        self.runs.push((number, pages));
         if page.is_leaf {
             return visit(&page);
         }

@@ -58,9 +58,9 @@ impl Outline {
             });
         }
         // Copying drops the spare capacity, which the cache would not account for.
-        let image = Bytes::copy_from_slice(&index.encode_inline());
+        let bytes = Bytes::copy_from_slice(&index.encode_inline());
         Some(Outline {
-            index: Page::inline(number, image).ok()?,
+            index: Page::inline(number, bytes).ok()?,
             leaf_bytes: leaf.len(),
         })
     }
@@ -97,14 +97,14 @@ impl Outline {
         let is_near =
             |a: &usize, b: &usize| self.span(*b).start <= self.span(*a).end + GAP_BYTES_MAX;
         for run in positions.chunk_by(is_near) {
-            let from = self.span(run[0]).start;
-            let to = self.span(run[run.len() - 1]).end;
-            let mut bytes = vec![0; to - from];
-            disk.read(number * page_size as u64 + from as u64, &mut bytes)?;
+            let start = self.span(run[0]).start;
+            let end = self.span(run[run.len() - 1]).end;
+            let mut bytes = vec![0; end - start];
+            disk.read(number * page_size as u64 + start as u64, &mut bytes)?;
             let bytes = Bytes::from(bytes);
             for position in run {
                 let span = self.span(*position);
-                let value = bytes.slice(span.start - from..span.end - from);
+                let value = bytes.slice(span.start - start..span.end - start);
                 if crc32c::crc32c(&value) != self.field(*position, 2) {
                     return Err(corrupt_page(number, "the checksum of a row does not match"));
                 }
@@ -116,8 +116,8 @@ impl Outline {
 
     /// Returns the location of a value within the leaf.
     fn span(&self, position: usize) -> Range<usize> {
-        let from = self.field(position, 0) as usize;
-        from..from + self.field(position, 1) as usize
+        let start = self.field(position, 0) as usize;
+        start..start + self.field(position, 1) as usize
     }
 
     fn field(&self, position: usize, field: usize) -> u32 {

@@ -43,7 +43,7 @@ impl Header {
         page_size: usize,
         high_water: u64,
     ) -> Result<Header, BoltError> {
-        let (Some(id), Some(kind), Some(count), Some(overflow)) = (
+        let (Some(id), Some(flags), Some(count), Some(overflow)) = (
             u64_at(bytes, 0),
             u16_at(bytes, 8),
             u16_at(bytes, 10),
@@ -57,7 +57,7 @@ impl Header {
                 "the page header has the wrong page number",
             ));
         }
-        if kind != LEAF_PAGE_FLAG && kind != BRANCH_PAGE_FLAG {
+        if flags != LEAF_PAGE_FLAG && flags != BRANCH_PAGE_FLAG {
             return Err(corrupt_page(
                 number,
                 "the page is neither a branch nor a leaf",
@@ -74,7 +74,7 @@ impl Header {
             return Err(corrupt_page(number, "the page exceeds the maximum size"));
         }
         Ok(Header {
-            is_leaf: kind == LEAF_PAGE_FLAG,
+            is_leaf: flags == LEAF_PAGE_FLAG,
             count: usize::from(count),
             pages,
         })
@@ -95,16 +95,16 @@ impl Page {
     }
 
     /// Parses the page of an inline bucket, which is embedded in an element of page `number`.
-    pub(crate) fn inline(number: u64, image: Bytes) -> Result<Page, BoltError> {
+    pub(crate) fn inline(number: u64, bytes: Bytes) -> Result<Page, BoltError> {
         // An inline page has no meaningful page number and no overflow pages.
-        let (Some(LEAF_PAGE_FLAG), Some(count)) = (u16_at(&image, 8), u16_at(&image, 10)) else {
+        let (Some(LEAF_PAGE_FLAG), Some(count)) = (u16_at(&bytes, 8), u16_at(&bytes, 10)) else {
             return Err(corrupt_page(number, "an inline bucket is not a leaf"));
         };
         let page = Page {
             number,
             is_leaf: true,
             count: usize::from(count),
-            bytes: image,
+            bytes,
         };
         page.validate()
     }
@@ -139,19 +139,19 @@ impl Page {
         }
         let mut previous_key: &[u8] = &[];
         for index in 0..self.count {
-            let (from, key_len, value_len) = self.extent(index);
+            let (key_offset, key_len, value_len) = self.extent(index);
             // Reject overlapping rows, which could make a small page appear to hold gigabytes of data.
-            if from < end {
+            if key_offset < end {
                 return corrupt("records in the page overlap");
             }
             if key_len == 0 || key_len > KEY_BYTES_MAX || value_len > VALUE_BYTES_MAX {
                 return corrupt("a key is empty, or a record is too long");
             }
-            end = from + key_len + value_len;
+            end = key_offset + key_len + value_len;
             if end > self.bytes.len() {
                 return corrupt("a record extends past the end of the page");
             }
-            let key = &self.bytes[from..from + key_len];
+            let key = &self.bytes[key_offset..key_offset + key_len];
             if key <= previous_key {
                 return corrupt("the page's keys are out of order");
             }
@@ -177,28 +177,29 @@ impl Page {
     fn used_len(&self) -> usize {
         match self.count.checked_sub(1) {
             Some(last) => {
-                let (from, key_len, value_len) = self.extent(last);
-                from + key_len + value_len
+                let (key_offset, key_len, value_len) = self.extent(last);
+                key_offset + key_len + value_len
             }
             None => PAGE_HEADER_SIZE,
         }
     }
 
     pub(crate) fn key(&self, index: usize) -> &[u8] {
-        let (from, key_len, _) = self.extent(index);
-        &self.bytes[from..from + key_len]
+        let (key_offset, key_len, _) = self.extent(index);
+        &self.bytes[key_offset..key_offset + key_len]
     }
 
     /// Returns the key without copying it. The result keeps the entire page in memory.
     pub(crate) fn shared_key(&self, index: usize) -> Bytes {
-        let (from, key_len, _) = self.extent(index);
-        self.bytes.slice(from..from + key_len)
+        let (key_offset, key_len, _) = self.extent(index);
+        self.bytes.slice(key_offset..key_offset + key_len)
     }
 
     /// Returns the value without copying it. The result keeps the entire page in memory.
     pub(crate) fn shared_value(&self, index: usize) -> Bytes {
-        let (from, key_len, value_len) = self.extent(index);
-        self.bytes.slice(from + key_len..from + key_len + value_len)
+        let (key_offset, key_len, value_len) = self.extent(index);
+        self.bytes
+            .slice(key_offset + key_len..key_offset + key_len + value_len)
     }
 
     /// Returns the page number of a child.
@@ -208,8 +209,8 @@ impl Page {
 
     /// Returns the key and value of a row.
     pub(crate) fn row(&self, index: usize) -> (&[u8], &[u8]) {
-        let (from, key_len, value_len) = self.extent(index);
-        self.bytes[from..from + key_len + value_len].split_at(key_len)
+        let (key_offset, key_len, value_len) = self.extent(index);
+        self.bytes[key_offset..key_offset + key_len + value_len].split_at(key_len)
     }
 
     /// Returns the bytes of the page up to the end of its last element.
@@ -255,17 +256,17 @@ impl Page {
 
     /// Binary-searches for a key. Returns `Ok` with its index, or `Err` with the index where it would be inserted.
     pub(crate) fn search(&self, key: &[u8]) -> Result<usize, usize> {
-        let mut from = 0;
-        let mut to = self.count;
-        while from < to {
-            let middle = from + (to - from) / 2;
+        let mut low = 0;
+        let mut high = self.count;
+        while low < high {
+            let middle = low + (high - low) / 2;
             match self.key(middle).cmp(key) {
-                std::cmp::Ordering::Less => from = middle + 1,
+                std::cmp::Ordering::Less => low = middle + 1,
                 std::cmp::Ordering::Equal => return Ok(middle),
-                std::cmp::Ordering::Greater => to = middle,
+                std::cmp::Ordering::Greater => high = middle,
             }
         }
-        Err(from)
+        Err(low)
     }
 
     /// Returns the indexes of the elements whose keys are within the bounds.
@@ -312,10 +313,10 @@ fn extent(page: &[u8], is_leaf: bool, index: usize) -> (usize, usize, usize) {
 pub(super) fn leaf_rows(leaf: &[u8]) -> impl Iterator<Item = (&[u8], Range<usize>)> {
     let count = usize::from(u16_at(leaf, 10).unwrap_or_default());
     (0..count).map(|index| {
-        let (from, key_len, value_len) = extent(leaf, true, index);
+        let (key_offset, key_len, value_len) = extent(leaf, true, index);
         (
-            &leaf[from..from + key_len],
-            from + key_len..from + key_len + value_len,
+            &leaf[key_offset..key_offset + key_len],
+            key_offset + key_len..key_offset + key_len + value_len,
         )
     })
 }

@@ -1,7 +1,7 @@
 //! Read-ahead for the validation of a whole file.
 //!
 //! Trees are validated in key order, which in an aged file is not the order on disk. The kernel's read-ahead then
-//! fetches neighbouring pages that are evicted before their turn, and every jump waits for the disk. Instead, this
+//! fetches neighbouring pages that are evicted before they are needed, and every seek waits for the disk. Instead, this
 //! module lists all pages from the branches, which are about 1% of a file, and prefetches them in the order of use.
 //!
 //! Invariant: [`ReadAhead::load`] returns the same as [`PageFile::load`]. A wrong or incomplete list only costs time.
@@ -25,7 +25,7 @@ const WINDOW_BYTES: u64 = 8 << 20;
 const READ_BYTES: u64 = 256 << 10;
 /// Maximum length that is assumed for a leaf. Longer ones are read on their own.
 const LEAF_BYTES_MAX: u64 = 2 << 20;
-/// Linux may truncate a longer hint to the device's read-ahead size, whose default this is.
+/// Linux may truncate a longer hint to the device's read-ahead size, which defaults to this value.
 const HINT_BYTES: u64 = 128 << 10;
 
 /// Reads the pages of the trees given to [`Self::plan`], which are expected to be loaded in preorder.
@@ -102,7 +102,7 @@ impl<'f> ReadAhead<'f> {
         Some(())
     }
 
-    /// Returns the share of the planned branches and leaves that has been loaded.
+    /// Returns the percentage of the planned branches and leaves that have been loaded.
     pub(crate) fn percent(&self) -> usize {
         self.loaded * 100 / self.order.len().max(1)
     }
@@ -120,12 +120,12 @@ impl<'f> ReadAhead<'f> {
         self.loaded += 1;
         let (run, bytes) = &self.current;
         if run.contains(&number) && !bytes.is_empty() {
-            let from = (number - run.start) as usize * page_size;
-            let header = Header::parse(number, &bytes[from..], page_size, high_water)?;
+            let start = (number - run.start) as usize * page_size;
+            let header = Header::parse(number, &bytes[start..], page_size, high_water)?;
             self.used_pages += header.pages;
-            let to = from + header.pages as usize * page_size;
-            if to <= bytes.len() {
-                return Page::parse(number, header, bytes.slice(from..to));
+            let end = start + header.pages as usize * page_size;
+            if end <= bytes.len() {
+                return Page::parse(number, header, bytes.slice(start..end));
             }
             self.prefetch(run.end..number + header.pages);
         }
@@ -166,8 +166,9 @@ impl<'f> ReadAhead<'f> {
         self.current = (run, bytes.into());
     }
 
-    /// Guesses where a page ends, which only its header says. It cannot extend past the start of the next one, but free
-    /// pages may lie in between. While they make up most of what has been read, this assumes the average length.
+    /// Estimates where a page ends, which is only recorded in its header. It cannot extend past the start of the next
+    /// page, but free pages may lie in between. While free pages make up most of what has been read, this assumes the
+    /// average length.
     fn likely_end(&self, number: u64) -> u64 {
         let mut pages = LEAF_BYTES_MAX / self.file.page_size as u64;
         if self.read_pages > 2 * self.used_pages {

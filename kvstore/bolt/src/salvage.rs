@@ -122,7 +122,7 @@ impl SalvageFile {
 
 /// Infers the page size by finding the size at which the most pages start with their own page number.
 fn infer_page_size(disk: &impl Disk) -> Option<u64> {
-    let matches = |size: u64| {
+    let count_matches = |size: u64| {
         let is_numbered = |number: &u64| {
             let mut header = [0; PAGE_HEADER_SIZE];
             disk.read(number * size, &mut header).is_ok() && u64_at(&header, 0) == Some(*number)
@@ -130,7 +130,7 @@ fn infer_page_size(disk: &impl Disk) -> Option<u64> {
         (2..SAMPLED_PAGES).filter(is_numbered).count()
     };
     let sizes = (10..=16).map(|exponent| 1 << exponent);
-    let (count, size) = sizes.map(|size| (matches(size), size)).max()?;
+    let (count, size) = sizes.map(|size| (count_matches(size), size)).max()?;
     (count > 0).then_some(size)
 }
 
@@ -200,8 +200,8 @@ impl Walk {
             }
             self.buckets.push(name);
         }
-        let suspected = self.doubts.len() + self.weakly_suspect_ranges.len();
-        if self.pages_with_checksum > 0 && self.unchecked_pages == suspected as u64 {
+        let suspect_count = self.doubts.len() + self.weakly_suspect_ranges.len();
+        if self.pages_with_checksum > 0 && self.unchecked_pages == suspect_count as u64 {
             self.doubts.append(&mut self.weakly_suspect_ranges);
         }
     }
@@ -310,8 +310,8 @@ impl Walk {
             return Err(corrupt_page(number, "the page header is zeroed"));
         }
         let header = Header::parse(number, &bytes, file.page_size, *pages)?;
-        let left = self.overflow_left.checked_sub(header.pages - 1);
-        self.overflow_left = left.ok_or(corrupt_page(number, "too many pages overlap"))?;
+        let remaining = self.overflow_left.checked_sub(header.pages - 1);
+        self.overflow_left = remaining.ok_or(corrupt_page(number, "too many pages overlap"))?;
         // `Header::parse` has already bounded the length.
         bytes.resize(header.pages as usize * file.page_size, 0);
         let overflow_offset = offset + file.page_size as u64;

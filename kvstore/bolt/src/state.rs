@@ -43,8 +43,8 @@ pub(super) struct Bucket {
 impl State {
     /// Returns the root of a bucket.
     pub(crate) fn root(&self, name: &[u8]) -> Option<&Root> {
-        let found = self.buckets.binary_search_by(|b| b.name[..].cmp(name));
-        found.ok().map(|index| &self.buckets[index].root)
+        let search_result = self.buckets.binary_search_by(|b| b.name[..].cmp(name));
+        search_result.ok().map(|index| &self.buckets[index].root)
     }
 }
 
@@ -67,14 +67,14 @@ impl Bucket {
 
     /// Returns the value of the bucket's row in the list.
     pub(crate) fn value(&self) -> Vec<u8> {
-        let (root, image) = match &self.root {
+        let (root, inline_page) = match &self.root {
             Root::Inline(page) => (0, page.used_bytes()),
             Root::Tree(page) => (*page, &[][..]),
         };
-        let mut value = Vec::with_capacity(BUCKET_HEADER_SIZE + image.len());
+        let mut value = Vec::with_capacity(BUCKET_HEADER_SIZE + inline_page.len());
         value.extend(root.to_le_bytes());
         value.extend(self.sequence.to_le_bytes());
-        value.extend(image);
+        value.extend(inline_page);
         value
     }
 

@@ -36,8 +36,8 @@ fn read_rows(view: &FileView, bucket: &[u8]) -> Rows {
         rows.push((key.to_vec(), value.to_vec()));
         ControlFlow::Continue(())
     };
-    let everything = (Bound::Unbounded, Bound::Unbounded);
-    view.scan(bucket, everything, &mut visit).unwrap();
+    let full_range = (Bound::Unbounded, Bound::Unbounded);
+    view.scan(bucket, full_range, &mut visit).unwrap();
     rows
 }
 
@@ -74,8 +74,8 @@ fn write_all(buckets: &Buckets) -> Vec<u8> {
 fn without_checksums(mut file: Vec<u8>) -> Vec<u8> {
     for_each_page(&mut file, |page| {
         close_gap(page);
-        let trailer = page.len() - node::TRAILER_SIZE;
-        page[trailer..].fill(0);
+        let trailer_offset = page.len() - node::TRAILER_SIZE;
+        page[trailer_offset..].fill(0);
     });
     file
 }
@@ -100,18 +100,18 @@ fn for_each_page(image: &mut [u8], mut visit: impl FnMut(&mut [u8])) {
 
 /// Removes the gap after the element headers, which moves the rows to where bbolt stores them.
 fn close_gap(page: &mut [u8]) {
-    let rows = PAGE_HEADER_SIZE + usize::from(u16_at(page, 10).unwrap()) * ELEMENT_SIZE;
-    let field = if u16_at(page, 8) == Some(LEAF_PAGE_FLAG) {
+    let rows_offset = PAGE_HEADER_SIZE + usize::from(u16_at(page, 10).unwrap()) * ELEMENT_SIZE;
+    let field_offset = if u16_at(page, 8) == Some(LEAF_PAGE_FLAG) {
         4
     } else {
         0
     };
-    for offset in (PAGE_HEADER_SIZE + field..rows).step_by(ELEMENT_SIZE) {
+    for offset in (PAGE_HEADER_SIZE + field_offset..rows_offset).step_by(ELEMENT_SIZE) {
         let distance = u32_at(page, offset).unwrap() - node::GAP_SIZE as u32;
         page[offset..offset + 4].copy_from_slice(&distance.to_le_bytes());
     }
-    let trailer = page.len() - node::TRAILER_SIZE;
-    page[rows..trailer].rotate_left(node::GAP_SIZE);
+    let trailer_offset = page.len() - node::TRAILER_SIZE;
+    page[rows_offset..trailer_offset].rotate_left(node::GAP_SIZE);
 }
 
 fn names(buckets: &Buckets) -> Vec<String> {
@@ -142,7 +142,7 @@ fn reads_a_file_written_by_etcd() {
     let rows = |name: &str| {
         &buckets
             .iter()
-            .find(|(other, _)| other == name.as_bytes())
+            .find(|(bucket_name, _)| bucket_name == name.as_bytes())
             .unwrap()
             .1
     };
@@ -173,7 +173,7 @@ fn write_and_read(buckets: &Buckets) -> Buckets {
 fn a_file_that_was_rewritten_in_bulk_holds_the_same_rows() {
     // The files are from two members of one cluster. Password salts differ, and 3.5 has more meta rows than 3.4.
     let member_specific = ["authUsers", "meta"];
-    let shared = |source: &[u8]| -> Buckets {
+    let shared_buckets = |source: &[u8]| -> Buckets {
         let buckets = read_all(source).unwrap().into_iter();
         buckets
             .filter(|(name, _)| {
@@ -183,15 +183,18 @@ fn a_file_that_was_rewritten_in_bulk_holds_the_same_rows() {
             })
             .collect()
     };
-    assert_eq!(shared(BULK_REWRITTEN_DB).len(), 8);
-    assert_eq!(shared(BULK_REWRITTEN_DB), shared(ETCD_3_4_DB));
+    assert_eq!(shared_buckets(BULK_REWRITTEN_DB).len(), 8);
+    assert_eq!(
+        shared_buckets(BULK_REWRITTEN_DB),
+        shared_buckets(ETCD_3_4_DB)
+    );
     assert_eq!(
         write_and_read(&read_all(BULK_REWRITTEN_DB).unwrap()),
         read_all(BULK_REWRITTEN_DB).unwrap()
     );
 }
 
-/// The checksum that `etcdutl snapshot status` prints. It covers all names, keys and values.
+/// Computes the checksum that `etcdutl snapshot status` prints. It covers all bucket names, keys and values.
 fn status_hash(buckets: &Buckets) -> u32 {
     let mut hash = 0;
     for (name, rows) in buckets {
@@ -252,7 +255,7 @@ fn branches_and_overflow_pages_round_trip() {
 
 /// Tries leaf counts close to those that exactly fill a level of branches.
 #[test]
-fn every_branch_has_two_children() {
+fn every_branch_has_at_least_two_children() {
     // A branch of 4096 bytes holds 170 children with keys of 8 bytes.
     for leaves in [
         1, 2, 3, 168, 169, 170, 171, 172, 338, 339, 340, 341, 342, 343,
@@ -269,7 +272,7 @@ fn every_branch_has_two_children() {
 }
 
 #[test]
-fn other_page_sizes_are_read() {
+fn reads_files_with_a_non_default_page_size() {
     // This crate's pages are a sixteenth of this size. The test builds a file of 64 KiB pages around a bucket list that
     // this crate wrote.
     const LARGE_PAGE_SIZE: usize = 65_536;
@@ -314,47 +317,47 @@ fn fix_meta_checksums(file: &mut [u8]) {
 }
 
 #[test]
-fn a_leaf_of_many_pages_is_read() {
-    // bbolt puts at least two rows into a leaf, however long they are. This leaf has three and 8 MiB.
+fn reads_a_leaf_with_many_overflow_pages() {
+    // bbolt puts at least two rows into a leaf, however long they are. This leaf has three rows, totalling 8 MiB.
     let rows: Rows = vec![
         (b"a".to_vec(), vec![1; 3 << 20]),
         (b"b".to_vec(), vec![2; 5 << 20]),
         (b"c".to_vec(), vec![3; 7]),
     ];
     let file = write_all(&vec![(b"key".to_vec(), rows.clone())]);
-    let mut joined = file[..2 * 4096].to_vec();
+    let mut merged_file = file[..2 * 4096].to_vec();
     let len = PAGE_HEADER_SIZE
         + 3 * ELEMENT_SIZE
         + rows.iter().map(|(k, v)| k.len() + v.len()).sum::<usize>();
     let pages = len.div_ceil(4096);
-    joined.extend(2u64.to_le_bytes());
-    joined.extend(LEAF_PAGE_FLAG.to_le_bytes());
-    joined.extend(3u16.to_le_bytes());
-    joined.extend((pages as u32 - 1).to_le_bytes());
+    merged_file.extend(2u64.to_le_bytes());
+    merged_file.extend(LEAF_PAGE_FLAG.to_le_bytes());
+    merged_file.extend(3u16.to_le_bytes());
+    merged_file.extend((pages as u32 - 1).to_le_bytes());
     let mut pos = 3 * ELEMENT_SIZE;
     for (key, value) in &rows {
         for field in [0, pos, key.len(), value.len()] {
-            joined.extend((field as u32).to_le_bytes());
+            merged_file.extend((field as u32).to_le_bytes());
         }
         pos = pos + key.len() + value.len() - ELEMENT_SIZE;
     }
     for (key, value) in &rows {
-        joined.extend(key);
-        joined.extend(value);
+        merged_file.extend(key);
+        merged_file.extend(value);
     }
-    joined.resize((2 + pages) * 4096, 0);
-    // The last page of the file is the bucket list. It gets a bucket with its tree at page 2.
+    merged_file.resize((2 + pages) * 4096, 0);
+    // The last page of the file is the bucket list. Point its bucket at the tree on page 2.
     let root = 2 + pages as u64;
-    let mut last = file[file.len() - 4096..].to_vec();
-    last[..8].copy_from_slice(&root.to_le_bytes());
-    let value = PAGE_HEADER_SIZE + ELEMENT_SIZE + 3;
-    last[value..value + 8].copy_from_slice(&2u64.to_le_bytes());
-    joined.extend(last);
-    let joined = with_meta(&joined, |meta| {
+    let mut bucket_list_page = file[file.len() - 4096..].to_vec();
+    bucket_list_page[..8].copy_from_slice(&root.to_le_bytes());
+    let value_offset = PAGE_HEADER_SIZE + ELEMENT_SIZE + 3;
+    bucket_list_page[value_offset..value_offset + 8].copy_from_slice(&2u64.to_le_bytes());
+    merged_file.extend(bucket_list_page);
+    let merged_file = with_meta(&merged_file, |meta| {
         meta[16..24].copy_from_slice(&root.to_le_bytes());
         meta[40..48].copy_from_slice(&(root + 1).to_le_bytes());
     });
-    assert!(read_all(&joined).unwrap() == vec![(b"key".to_vec(), rows)]);
+    assert!(read_all(&merged_file).unwrap() == vec![(b"key".to_vec(), rows)]);
 }
 
 fn arbitrary_rows() -> impl Strategy<Value = Rows> {

@@ -203,8 +203,8 @@ impl Run {
     }
 
     fn push(&mut self, txn: &mut Transaction<'_>, row: Element<'_>) -> Result<(), BoltError> {
-        if let Some(full) = self.packer.push(row, |from, to| txn.may_grow(from, to)) {
-            self.written.push(write(txn, &full)?);
+        if let Some(full_node) = self.packer.push(row, |from, to| txn.may_grow(from, to)) {
+            self.written.push(write(txn, &full_node)?);
         }
         Ok(())
     }
@@ -257,11 +257,14 @@ impl Run {
             return Ok(children);
         }
         let nodes: Vec<Node> = self.packer.finish(expects_appends).collect();
-        let is_alone = children.is_empty() && nodes.len() == 1;
+        let is_only_node = children.is_empty() && nodes.len() == 1;
         for node in nodes {
             // bbolt also merges a leaf that is down to one row. Otherwise, scattered deletes would leave a page per row.
-            let is_last_row = node.len() == 1 && node.size() < txn.page_size() / 2;
-            if is_alone && self.may_shrink && (is_last_row || is_small(txn, node.size())) {
+            let has_single_small_row = node.len() == 1 && node.size() < txn.page_size() / 2;
+            if is_only_node
+                && self.may_shrink
+                && (has_single_small_row || is_small(txn, node.size()))
+            {
                 children.push(Child::Leaf(node));
             } else {
                 children.push(write(txn, &node)?);
@@ -310,8 +313,8 @@ fn pack_branches(
             value: &[],
             kind: Kind::Child(*page),
         };
-        if let Some(full) = packer.push(child, |_, _| false) {
-            out.push(write(txn, &full)?);
+        if let Some(full_node) = packer.push(child, |_, _| false) {
+            out.push(write(txn, &full_node)?);
         }
     }
     if may_shrink && is_small(txn, bytes) {
@@ -356,11 +359,11 @@ fn merge_siblings(txn: &mut Transaction<'_>, a: Child, b: Child) -> Result<Vec<C
     if let Some(page) = &sibling
         && page.pages(txn.page_size()) > DEDICATED_LEAF_PAGES as u64
     {
-        let keep_apart = |child| match child {
+        let write_unmerged = |child| match child {
             Child::Leaf(node) => write(txn, &node),
             other => Ok(other),
         };
-        return [a, b].into_iter().map(keep_apart).collect();
+        return [a, b].into_iter().map(write_unmerged).collect();
     }
     let mut run = Run::new(txn);
     run.may_shrink = true;

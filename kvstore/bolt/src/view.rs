@@ -233,13 +233,13 @@ impl FileView {
         let head_len = meta_pages_len
             .saturating_sub(offset)
             .min(buffer.len() as u64) as usize;
-        let (first, rest) = buffer.split_at_mut(head_len);
-        if !first.is_empty() {
+        let (head, rest) = buffer.split_at_mut(head_len);
+        if !head.is_empty() {
             let state = &self.state;
             let meta_pages =
                 new_meta(page_size, state.bucket_list, state.high_water, state.txid).encode_both();
             // `head_len` does not extend past the meta pages.
-            first.copy_from_slice(&meta_pages[offset as usize..][..head_len]);
+            head.copy_from_slice(&meta_pages[offset as usize..][..head_len]);
         }
         if rest.is_empty() {
             return Ok(());

@@ -1,4 +1,5 @@
-//! The one rule by which reports and log messages print a key, so that `etcdctl du` accepts a prefix from any of them.
+//! The single format in which reports and log messages print a key, so that `etcdctl du` accepts a prefix copied from
+//! any of them.
 //!
 //! Invariant: a printed key cannot control the terminal, contains no space, and cannot be mistaken for a placeholder.
 

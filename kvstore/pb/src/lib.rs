@@ -10,8 +10,8 @@ pub mod key_text;
 #[doc(hidden)]
 #[macro_use]
 pub mod method_table;
+mod arithmetic;
 pub mod methods;
-mod sums;
 
 #[doc(hidden)]
 pub use generated::nodebinpb;
@@ -29,7 +29,7 @@ mod tests {
     use super::mvccpb::KeyValue;
 
     #[test]
-    fn fields_are_written_in_ascending_order() {
+    fn fields_are_encoded_in_field_number_order() {
         let put = InternalRaftRequest {
             header: Some(RequestHeader {
                 id: 7,
@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_messages_that_are_present_are_written() {
+    fn present_but_empty_messages_are_encoded() {
         let alarm = InternalRaftRequest {
             alarm: Some(AlarmRequest::default()),
             ..Default::default()
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn publish_has_the_field_numbers_of_etcd() {
+    fn publish_request_field_numbers_match_etcd() {
         let publish = InternalRaftRequest {
             cluster_member_attr_set: Some(ClusterMemberAttrSetRequest {
                 member_id: 1,
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_fields_share_the_buffer_they_come_from() {
+    fn bytes_fields_are_decoded_without_copying() {
         let encoded = Bytes::from(
             KeyValue {
                 value: vec![1; 100].into(),

@@ -15,122 +15,122 @@
 #[doc(hidden)]
 #[macro_export]
 macro_rules! with_method_table { ($reader:ident) => { $reader! {
-    "/etcdserverpb.KV/Put"         Plain  Continues Refuses      Write   Both    None    impl PutRequest PutResponse
+    "/etcdserverpb.KV/Put"         Normal  Continues Rejects      Write   Both    None    impl PutRequest PutResponse
         { Unary [often] put } ["kv/put"]
-    "/etcdserverpb.KV/Range"       Plain  Continues Serializable OfRange Both    OfRange impl RangeRequest RangeResponse
+    "/etcdserverpb.KV/Range"       Normal  Continues Serializable OfRange Both    OfRange impl RangeRequest RangeResponse
         { Unary [often] range_chunked } ["kv/range"]
-    "/etcdserverpb.KV/Txn"         Plain  Continues Refuses      OfTxn   Both    OfTxn   impl TxnRequest TxnResponse
+    "/etcdserverpb.KV/Txn"         Normal  Continues Rejects      OfTxn   Both    OfTxn   impl TxnRequest TxnResponse
         { Unary [often] txn_chunked } ["kv/txn"]
-    "/etcdserverpb.KV/DeleteRange" Plain  Continues Refuses      Write   Both    None    impl DeleteRangeRequest DeleteRangeResponse
+    "/etcdserverpb.KV/DeleteRange" Normal  Continues Rejects      Write   Both    None    impl DeleteRangeRequest DeleteRangeResponse
         { Unary delete_range_chunked } ["kv/deleterange"]
-    "/etcdserverpb.KV/Compact"     Urgent Continues Refuses      Write   Neither None    impl CompactionRequest CompactionResponse
+    "/etcdserverpb.KV/Compact"     Urgent Continues Rejects      Write   Neither None    impl CompactionRequest CompactionResponse
         { Unary compact } ["kv/compaction"]
-    "/etcdserverpb.KV/RangeStream" Plain  Continues Refuses      OfRange Both    Long    -    RangeRequest RangeStreamResponse
+    "/etcdserverpb.KV/RangeStream" Normal  Continues Rejects      OfRange Both    Long    -    RangeRequest RangeStreamResponse
         { ServerStream range_stream } []
 
-    "/etcdserverpb.Watch/Watch" Events Ends Refuses LocalRead Both None impl WatchRequest WatchResponse
+    "/etcdserverpb.Watch/Watch" Events Terminates Rejects LocalRead Both None impl WatchRequest WatchResponse
         { BidiStream watch } ["watch"]
 
-    "/etcdserverpb.Lease/LeaseKeepAlive"  Urgent Moves     Refuses Read      Neither  None impl LeaseKeepAliveRequest LeaseKeepAliveResponse
+    "/etcdserverpb.Lease/LeaseKeepAlive"  Urgent FailsOver     Rejects Read      Neither  None impl LeaseKeepAliveRequest LeaseKeepAliveResponse
         { BidiStream lease_keep_alive } ["lease/keepalive"]
-    "/etcdserverpb.Lease/LeaseGrant"      Plain  Continues Refuses Write     Neither  None impl LeaseGrantRequest LeaseGrantResponse
+    "/etcdserverpb.Lease/LeaseGrant"      Normal  Continues Rejects Write     Neither  None impl LeaseGrantRequest LeaseGrantResponse
         { Unary lease_grant } ["lease/grant"]
-    "/etcdserverpb.Lease/LeaseRevoke"     Urgent Continues Refuses Write     Neither  None impl LeaseRevokeRequest LeaseRevokeResponse
+    "/etcdserverpb.Lease/LeaseRevoke"     Urgent Continues Rejects Write     Neither  None impl LeaseRevokeRequest LeaseRevokeResponse
         { Unary lease_revoke } ["lease/revoke", "kv/lease/revoke"]
-    "/etcdserverpb.Lease/LeaseTimeToLive" Plain  Continues Refuses Read      Response None impl LeaseTimeToLiveRequest LeaseTimeToLiveResponse
+    "/etcdserverpb.Lease/LeaseTimeToLive" Normal  Continues Rejects Read      Response None impl LeaseTimeToLiveRequest LeaseTimeToLiveResponse
         { Unary lease_time_to_live } ["lease/timetolive", "kv/lease/timetolive"]
-    "/etcdserverpb.Lease/LeaseLeases"     Plain  Continues Refuses LocalRead Neither  None impl LeaseLeasesRequest LeaseLeasesResponse
+    "/etcdserverpb.Lease/LeaseLeases"     Normal  Continues Rejects LocalRead Neither  None impl LeaseLeasesRequest LeaseLeasesResponse
         { Unary leases } ["lease/leases", "kv/lease/leases"]
 
-    "/etcdserverpb.Cluster/MemberAdd"     Urgent Continues Refuses Write        Neither None impl MemberAddRequest MemberAddResponse
+    "/etcdserverpb.Cluster/MemberAdd"     Urgent Continues Rejects Write        Neither None impl MemberAddRequest MemberAddResponse
         { Unary member_add } ["cluster/member/add"]
-    "/etcdserverpb.Cluster/MemberRemove"  Urgent Continues Refuses Write        Neither None impl MemberRemoveRequest MemberRemoveResponse
+    "/etcdserverpb.Cluster/MemberRemove"  Urgent Continues Rejects Write        Neither None impl MemberRemoveRequest MemberRemoveResponse
         { Unary member_remove } ["cluster/member/remove"]
-    "/etcdserverpb.Cluster/MemberUpdate"  Urgent Continues Refuses Write        Neither None impl MemberUpdateRequest MemberUpdateResponse
+    "/etcdserverpb.Cluster/MemberUpdate"  Urgent Continues Rejects Write        Neither None impl MemberUpdateRequest MemberUpdateResponse
         { Unary member_update } ["cluster/member/update"]
-    "/etcdserverpb.Cluster/MemberList"    Urgent Continues Refuses OfMemberList Neither None impl MemberListRequest MemberListResponse
+    "/etcdserverpb.Cluster/MemberList"    Urgent Continues Rejects OfMemberList Neither None impl MemberListRequest MemberListResponse
         { Unary member_list } ["cluster/member/list"]
-    "/etcdserverpb.Cluster/MemberPromote" Urgent Continues Refuses Write        Neither None impl MemberPromoteRequest MemberPromoteResponse
+    "/etcdserverpb.Cluster/MemberPromote" Urgent Continues Rejects Write        Neither None impl MemberPromoteRequest MemberPromoteResponse
         { Unary member_promote } ["cluster/member/promote"]
 
-    "/etcdserverpb.Maintenance/Alarm"      Urgent Continues Refuses OfAlarm    Neither None impl AlarmRequest AlarmResponse
+    "/etcdserverpb.Maintenance/Alarm"      Urgent Continues Rejects OfAlarm    Neither None impl AlarmRequest AlarmResponse
         { Unary alarm } ["maintenance/alarm"]
     "/etcdserverpb.Maintenance/Status"     Urgent Continues Serves  LocalRead  Neither None impl StatusRequest StatusResponse
         { Unary status } ["maintenance/status"]
-    "/etcdserverpb.Maintenance/Hash"       Plain  Continues Refuses LocalRead  Neither None -    HashRequest HashResponse
+    "/etcdserverpb.Maintenance/Hash"       Normal  Continues Rejects LocalRead  Neither None -    HashRequest HashResponse
         { Unary hash } ["maintenance/hash"]
-    "/etcdserverpb.Maintenance/HashKV"     Plain  Continues Refuses LocalRead  Neither None impl HashKvRequest HashKvResponse
+    "/etcdserverpb.Maintenance/HashKV"     Normal  Continues Rejects LocalRead  Neither None impl HashKvRequest HashKvResponse
         { Unary hash_kv } ["maintenance/hashkv"]
-    "/etcdserverpb.Maintenance/MoveLeader" Urgent Continues Refuses LocalWrite Neither None impl MoveLeaderRequest MoveLeaderResponse
+    "/etcdserverpb.Maintenance/MoveLeader" Urgent Continues Rejects LocalWrite Neither None impl MoveLeaderRequest MoveLeaderResponse
         { Unary move_leader } ["maintenance/transfer-leadership"]
-    "/etcdserverpb.Maintenance/Defragment" Plain  Continues Refuses LocalWrite Neither None impl DefragmentRequest DefragmentResponse
+    "/etcdserverpb.Maintenance/Defragment" Normal  Continues Rejects LocalWrite Neither None impl DefragmentRequest DefragmentResponse
         { Unary defragment } ["maintenance/defragment"]
-    "/etcdserverpb.Maintenance/Downgrade"  Plain  Continues Refuses Write      Neither None impl DowngradeRequest DowngradeResponse
+    "/etcdserverpb.Maintenance/Downgrade"  Normal  Continues Rejects Write      Neither None impl DowngradeRequest DowngradeResponse
         { Unary downgrade } ["maintenance/downgrade"]
-    "/etcdserverpb.Maintenance/Snapshot"   Plain  Continues Serves  LocalRead  Neither Long impl SnapshotRequest SnapshotResponse
+    "/etcdserverpb.Maintenance/Snapshot"   Normal  Continues Serves  LocalRead  Neither Long impl SnapshotRequest SnapshotResponse
         { ServerStream snapshot } ["maintenance/snapshot"]
 
-    "/etcdserverpb.Auth/AuthEnable"           Plain Continues Refuses Write Neither None impl AuthEnableRequest AuthEnableResponse
+    "/etcdserverpb.Auth/AuthEnable"           Normal Continues Rejects Write Neither None impl AuthEnableRequest AuthEnableResponse
         { Unary propose(AuthEnable) } ["auth/enable"]
-    "/etcdserverpb.Auth/AuthDisable"          Plain Continues Refuses Write Neither None impl AuthDisableRequest AuthDisableResponse
+    "/etcdserverpb.Auth/AuthDisable"          Normal Continues Rejects Write Neither None impl AuthDisableRequest AuthDisableResponse
         { Unary propose(AuthDisable) } ["auth/disable"]
-    "/etcdserverpb.Auth/AuthStatus"           Plain Continues Refuses Read  Neither None impl AuthStatusRequest AuthStatusResponse
+    "/etcdserverpb.Auth/AuthStatus"           Normal Continues Rejects Read  Neither None impl AuthStatusRequest AuthStatusResponse
         { Unary read_auth(AuthStatus) } ["auth/status"]
-    "/etcdserverpb.Auth/Authenticate"         Plain Continues Refuses Read  Neither None impl AuthenticateRequest AuthenticateResponse
+    "/etcdserverpb.Auth/Authenticate"         Normal Continues Rejects Read  Neither None impl AuthenticateRequest AuthenticateResponse
         { Unary authenticate } ["auth/authenticate"]
-    "/etcdserverpb.Auth/UserAdd"              Plain Continues Refuses Write Neither None impl AuthUserAddRequest AuthUserAddResponse
+    "/etcdserverpb.Auth/UserAdd"              Normal Continues Rejects Write Neither None impl AuthUserAddRequest AuthUserAddResponse
         { Unary user_add } ["auth/user/add"]
-    "/etcdserverpb.Auth/UserGet"              Plain Continues Refuses Read  Neither None impl AuthUserGetRequest AuthUserGetResponse
+    "/etcdserverpb.Auth/UserGet"              Normal Continues Rejects Read  Neither None impl AuthUserGetRequest AuthUserGetResponse
         { Unary read_auth(AuthUserGet) } ["auth/user/get"]
-    "/etcdserverpb.Auth/UserList"             Plain Continues Refuses Read  Neither None impl AuthUserListRequest AuthUserListResponse
+    "/etcdserverpb.Auth/UserList"             Normal Continues Rejects Read  Neither None impl AuthUserListRequest AuthUserListResponse
         { Unary read_auth(AuthUserList) } ["auth/user/list"]
-    "/etcdserverpb.Auth/UserDelete"           Plain Continues Refuses Write Neither None impl AuthUserDeleteRequest AuthUserDeleteResponse
+    "/etcdserverpb.Auth/UserDelete"           Normal Continues Rejects Write Neither None impl AuthUserDeleteRequest AuthUserDeleteResponse
         { Unary propose(AuthUserDelete) } ["auth/user/delete"]
-    "/etcdserverpb.Auth/UserChangePassword"   Plain Continues Refuses Write Neither None impl AuthUserChangePasswordRequest AuthUserChangePasswordResponse
+    "/etcdserverpb.Auth/UserChangePassword"   Normal Continues Rejects Write Neither None impl AuthUserChangePasswordRequest AuthUserChangePasswordResponse
         { Unary user_change_password } ["auth/user/changepw"]
-    "/etcdserverpb.Auth/UserGrantRole"        Plain Continues Refuses Write Neither None impl AuthUserGrantRoleRequest AuthUserGrantRoleResponse
+    "/etcdserverpb.Auth/UserGrantRole"        Normal Continues Rejects Write Neither None impl AuthUserGrantRoleRequest AuthUserGrantRoleResponse
         { Unary propose(AuthUserGrantRole) } ["auth/user/grant"]
-    "/etcdserverpb.Auth/UserRevokeRole"       Plain Continues Refuses Write Neither None impl AuthUserRevokeRoleRequest AuthUserRevokeRoleResponse
+    "/etcdserverpb.Auth/UserRevokeRole"       Normal Continues Rejects Write Neither None impl AuthUserRevokeRoleRequest AuthUserRevokeRoleResponse
         { Unary propose(AuthUserRevokeRole) } ["auth/user/revoke"]
-    "/etcdserverpb.Auth/RoleAdd"              Plain Continues Refuses Write Neither None impl AuthRoleAddRequest AuthRoleAddResponse
+    "/etcdserverpb.Auth/RoleAdd"              Normal Continues Rejects Write Neither None impl AuthRoleAddRequest AuthRoleAddResponse
         { Unary propose(AuthRoleAdd) } ["auth/role/add"]
-    "/etcdserverpb.Auth/RoleGet"              Plain Continues Refuses Read  Neither None impl AuthRoleGetRequest AuthRoleGetResponse
+    "/etcdserverpb.Auth/RoleGet"              Normal Continues Rejects Read  Neither None impl AuthRoleGetRequest AuthRoleGetResponse
         { Unary read_auth(AuthRoleGet) } ["auth/role/get"]
-    "/etcdserverpb.Auth/RoleList"             Plain Continues Refuses Read  Neither None impl AuthRoleListRequest AuthRoleListResponse
+    "/etcdserverpb.Auth/RoleList"             Normal Continues Rejects Read  Neither None impl AuthRoleListRequest AuthRoleListResponse
         { Unary read_auth(AuthRoleList) } ["auth/role/list"]
-    "/etcdserverpb.Auth/RoleDelete"           Plain Continues Refuses Write Neither None impl AuthRoleDeleteRequest AuthRoleDeleteResponse
+    "/etcdserverpb.Auth/RoleDelete"           Normal Continues Rejects Write Neither None impl AuthRoleDeleteRequest AuthRoleDeleteResponse
         { Unary propose(AuthRoleDelete) } ["auth/role/delete"]
-    "/etcdserverpb.Auth/RoleGrantPermission"  Plain Continues Refuses Write Neither None impl AuthRoleGrantPermissionRequest AuthRoleGrantPermissionResponse
+    "/etcdserverpb.Auth/RoleGrantPermission"  Normal Continues Rejects Write Neither None impl AuthRoleGrantPermissionRequest AuthRoleGrantPermissionResponse
         { Unary propose(AuthRoleGrantPermission) } ["auth/role/grant"]
-    "/etcdserverpb.Auth/RoleRevokePermission" Plain Continues Refuses Write Neither None impl AuthRoleRevokePermissionRequest AuthRoleRevokePermissionResponse
+    "/etcdserverpb.Auth/RoleRevokePermission" Normal Continues Rejects Write Neither None impl AuthRoleRevokePermissionRequest AuthRoleRevokePermissionResponse
         { Unary propose(AuthRoleRevokePermission) } ["auth/role/revoke"]
 
-    "/v3lockpb.Lock/Lock"   Contest Ends Refuses Write Both    None impl LockRequest LockResponse
+    "/v3lockpb.Lock/Lock"   Blocking Terminates Rejects Write Both    None impl LockRequest LockResponse
         { Unary [uncoded] lock } ["lock/lock"]
-    "/v3lockpb.Lock/Unlock" Urgent  Ends Refuses Write Request None -    UnlockRequest UnlockResponse
+    "/v3lockpb.Lock/Unlock" Urgent  Terminates Rejects Write Request None -    UnlockRequest UnlockResponse
         { Unary [uncoded] unlock } ["lock/unlock"]
 
-    "/v3electionpb.Election/Campaign" Contest Ends Refuses Write     Both    None - CampaignRequest CampaignResponse
+    "/v3electionpb.Election/Campaign" Blocking Terminates Rejects Write     Both    None - CampaignRequest CampaignResponse
         { Unary [uncoded] campaign } ["election/campaign"]
-    "/v3electionpb.Election/Proclaim" Plain   Ends Refuses Write     Request None - ProclaimRequest ProclaimResponse
+    "/v3electionpb.Election/Proclaim" Normal   Terminates Rejects Write     Request None - ProclaimRequest ProclaimResponse
         { Unary [uncoded] proclaim } ["election/proclaim"]
-    "/v3electionpb.Election/Leader"   Plain   Ends Refuses Read      Both    None - LeaderRequest LeaderResponse
+    "/v3electionpb.Election/Leader"   Normal   Terminates Rejects Read      Both    None - LeaderRequest LeaderResponse
         { Unary [uncoded] leader } ["election/leader"]
-    "/v3electionpb.Election/Resign"   Urgent  Ends Refuses Write     Request None - ResignRequest ResignResponse
+    "/v3electionpb.Election/Resign"   Urgent  Terminates Rejects Write     Request None - ResignRequest ResignResponse
         { Unary [uncoded] resign } ["election/resign"]
-    "/v3electionpb.Election/Observe"  Events  Ends Refuses LocalRead Both    None - LeaderRequest LeaderResponse
+    "/v3electionpb.Election/Observe"  Events  Terminates Rejects LocalRead Both    None - LeaderRequest LeaderResponse
         { ServerStream observe } ["election/observe"]
 
-    "/nodebinpb.Usage/Space" Plain  Continues Serves LocalRead Unconfined None impl SpaceRequest SpaceResponse
+    "/nodebinpb.Usage/Space" Normal  Continues Serves LocalRead Unconfined None impl SpaceRequest SpaceResponse
         { Unary space_usage } []
     "/nodebinpb.Usage/Load"  Urgent Continues Serves LocalRead Unconfined None impl LoadRequest LoadResponse
         { Unary client_load } []
 
-    "/grpc.health.v1.Health/Check" Urgent Continues Refuses LocalRead Neither None - HealthCheckRequest HealthCheckResponse
+    "/grpc.health.v1.Health/Check" Urgent Continues Rejects LocalRead Neither None - HealthCheckRequest HealthCheckResponse
         { Unary health_check } []
-    "/grpc.health.v1.Health/List"  Urgent Continues Refuses LocalRead Neither None - HealthListRequest HealthListResponse
+    "/grpc.health.v1.Health/List"  Urgent Continues Rejects LocalRead Neither None - HealthListRequest HealthListResponse
         { Unary health_list } []
-    "/grpc.health.v1.Health/Watch" Urgent Continues Refuses LocalRead Neither None - HealthCheckRequest HealthCheckResponse
+    "/grpc.health.v1.Health/Watch" Urgent Continues Rejects LocalRead Neither None - HealthCheckRequest HealthCheckResponse
         { ServerStream health_watch } []
 } } }
 
@@ -179,15 +179,15 @@ pub enum Traffic {
     Events,
     /// An RPC that can wait indefinitely for other clients, such as a lock request. It must not hold capacity that
     /// those clients' requests need.
-    Contest,
+    Blocking,
     /// Any other RPC.
-    Plain,
+    Normal,
 }
 
 impl Traffic {
     /// Returns the class of the method at `path`. Requests for unknown methods get no priority.
     pub fn for_path(path: &str) -> Traffic {
-        Properties::of(path).map_or(Traffic::Plain, |method| method.traffic)
+        Properties::of(path).map_or(Traffic::Normal, |method| method.traffic)
     }
 }
 
@@ -195,10 +195,10 @@ impl Traffic {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WhenBehind {
     /// The RPC waits for changes that would never arrive, so it is terminated and new ones are rejected.
-    Ends,
+    Terminates,
     /// The RPC is terminated so that the client tries another member. New RPCs of this type are still served, because
     /// their responses come from the leader anyway.
-    Moves,
+    FailsOver,
     /// The RPC continues, because it does not depend on further changes or has its own timeout.
     Continues,
 }
@@ -211,7 +211,7 @@ pub enum AtLearner {
     /// The learner serves a unary range request only if it is serializable.
     Serializable,
     /// The learner rejects all requests.
-    Refuses,
+    Rejects,
 }
 
 /// Whether an RPC is idempotent, so that a client may retry it, and whether it needs a leader.

@@ -125,7 +125,7 @@ pub fn changed_leases(data: &[u8]) -> Vec<i64> {
         return Vec::new();
     }
     // These are the field numbers in `InternalRaftRequest`.
-    let found = (fields(data).flatten()).find_map(|field| match (field.number, field.value) {
+    let lease_ids = (fields(data).flatten()).find_map(|field| match (field.number, field.value) {
         (8, Value::Bytes(grant)) => Some(vec![LeaseGrantRequest::decode(grant).ok()?.id]),
         (9, Value::Bytes(revoke)) => Some(vec![LeaseRevokeRequest::decode(revoke).ok()?.id]),
         (11, Value::Bytes(request)) => {
@@ -134,7 +134,7 @@ pub fn changed_leases(data: &[u8]) -> Vec<i64> {
         }
         _ => None,
     });
-    found.unwrap_or_default()
+    lease_ids.unwrap_or_default()
 }
 
 /// Returns whether an entry's payload is a v2 request, or sets the cluster version or a member's attributes. The check
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn the_request_id_is_in_the_old_field_or_the_header() {
+    fn the_request_id_comes_from_the_legacy_field_or_the_header() {
         let put = |id, header: Option<u64>| {
             let request = InternalRaftRequest {
                 id,

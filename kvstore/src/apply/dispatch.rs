@@ -56,9 +56,9 @@ impl StateMachine {
         user: &Identity,
         request: &Request,
     ) -> Result<Outcome, FatalError> {
-        let permitted = self.state.check_allowed(user, &request.into());
-        let is_permitted = permitted.is_ok();
-        let outcome = match permitted {
+        let check_result = self.state.check_allowed(user, &request.into());
+        let is_permitted = check_result.is_ok();
+        let outcome = match check_result {
             Ok(()) => self.execute(entry, request)?,
             Err(rejection) => Err(rejection),
         };
@@ -106,8 +106,8 @@ impl StateMachine {
                 self.apply_effect(entry, request.into())?;
                 Ok(Response::Empty)
             }
-            Request::DowngradeInfoSet(set) => {
-                let target = set.enabled.then(|| set.ver.clone());
+            Request::DowngradeInfoSet(request) => {
+                let target = request.enabled.then(|| request.ver.clone());
                 let membership = Arc::make_mut(&mut self.state.membership);
                 membership.set_downgrade(target, &mut self.batch);
                 self.metadata_changed = true;
@@ -131,7 +131,7 @@ impl StateMachine {
 
     /// Returns the policy that decides whether the current entry's reads run inline or are deferred.
     fn read_policy(&self) -> Reads {
-        self.read_bytes_max
+        self.max_read_bytes
             .map_or_else(Reads::immediate, Reads::with_budget)
     }
 
@@ -291,7 +291,7 @@ impl StateMachine {
     }
 
     fn alarm(&mut self, request: &pb::AlarmRequest) -> pb::AlarmResponse {
-        let member = request.member_id;
+        let member_id = request.member_id;
         let alarm = request.alarm;
         let active = Arc::make_mut(&mut self.state.alarms);
         let alarms = match AlarmAction::try_from(request.action) {
@@ -302,15 +302,15 @@ impl StateMachine {
                 };
             }
             Ok(AlarmAction::Activate) if alarm != AlarmType::None as i32 => {
-                Some(active.activate(member, alarm, &mut self.batch))
+                Some(active.activate(member_id, alarm, &mut self.batch))
             }
-            Ok(AlarmAction::Deactivate) => active.deactivate(member, alarm, &mut self.batch),
+            Ok(AlarmAction::Deactivate) => active.deactivate(member_id, alarm, &mut self.batch),
             _ => None,
         };
         if alarms.is_some() {
             let is_raised = request.action == AlarmAction::Activate as i32;
             let kind = AlarmType::try_from(alarm).map_or("UNKNOWN", |alarm| alarm.as_str_name());
-            self.metrics.set_alarm(member, kind, is_raised);
+            self.metrics.set_alarm(member_id, kind, is_raised);
             self.metadata_changed = true;
         }
         pb::AlarmResponse {

@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn only_writes_of_clients_are_client_data() {
+    fn only_v2_writes_to_keys_users_and_roles_count_as_client_data() {
         let effect = |method: &'static str, path: &'static str| {
             let request = V2Request {
                 method: method.into(),

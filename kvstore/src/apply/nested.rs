@@ -25,16 +25,16 @@ const TXN: u64 = 6;
 /// Decodes a request with a deeply nested transaction.
 pub(super) fn decode(data: &Bytes) -> Result<InternalRaftRequest, EntryError> {
     let mut rest = Vec::new();
-    let mut found = None;
+    let mut txn = None;
     for_each_field(data, |field| {
         match field.number {
-            TXN => found = Some(decode_txn(&message_bytes(data, &field)?, 1)?),
+            TXN => txn = Some(decode_txn(&message_bytes(data, &field)?, 1)?),
             _ => rest.extend_from_slice(field.raw),
         }
         Ok(())
     })?;
     let mut request = InternalRaftRequest::decode(Bytes::from(rest))?;
-    request.txn = found;
+    request.txn = txn;
     Ok(request)
 }
 

@@ -150,7 +150,7 @@ impl AuthStore {
     }
 
     fn role_permissions(&self, role: &Bytes) -> Result<Vec<Permission>, ApplyError> {
-        let found = self.role(role).ok_or(ApplyError::RoleNotFound)?;
+        let stored_role = self.role(role).ok_or(ApplyError::RoleNotFound)?;
         if role == ROOT_ROLE {
             return Ok(vec![Permission {
                 perm_type: Type::Readwrite as i32,
@@ -158,7 +158,7 @@ impl AuthStore {
                 range_end: Bytes::from_static(&[0]),
             }]);
         }
-        Ok(found.key_permission.clone())
+        Ok(stored_role.key_permission.clone())
     }
 
     /// Enables auth. As in etcd, this does not increment the auth revision.
@@ -188,21 +188,31 @@ impl AuthStore {
         Ok(())
     }
 
-    fn add_user(&mut self, add: &pb::AuthUserAddRequest, id: u64, batch: &mut Batch) -> AuthResult {
-        if add.name.is_empty() {
+    fn add_user(
+        &mut self,
+        request: &pb::AuthUserAddRequest,
+        id: u64,
+        batch: &mut Batch,
+    ) -> AuthResult {
+        if request.name.is_empty() {
             return Err(ApplyError::UserEmpty);
         }
-        if self.user(&add.name).is_some() {
+        if self.user(&request.name).is_some() {
             return Err(ApplyError::UserExists);
         }
-        let options = add.options.unwrap_or_default();
+        let options = request.options.unwrap_or_default();
         let password = if options.no_password {
             Bytes::new()
         } else {
-            password::select_hash(&add.password, &add.hashed_password, id, &add.name)?
+            password::select_hash(
+                &request.password,
+                &request.hashed_password,
+                id,
+                &request.name,
+            )?
         };
         let user = User {
-            name: add.name.clone(),
+            name: request.name.clone(),
             password,
             roles: Vec::new(),
             options: Some(options),
@@ -211,27 +221,38 @@ impl AuthStore {
         self.commit_change(batch)
     }
 
-    fn delete_user(&mut self, delete: &pb::AuthUserDeleteRequest, batch: &mut Batch) -> AuthResult {
-        if self.enabled && delete.name == ROOT_USER {
+    fn delete_user(
+        &mut self,
+        request: &pb::AuthUserDeleteRequest,
+        batch: &mut Batch,
+    ) -> AuthResult {
+        if self.enabled && request.name == ROOT_USER {
             return Err(ApplyError::InvalidAuthManagement);
         }
         let users = std::sync::Arc::make_mut(&mut self.users);
-        let user = users.remove(&delete.name).ok_or(ApplyError::UserNotFound)?;
+        let user = users
+            .remove(&request.name)
+            .ok_or(ApplyError::UserNotFound)?;
         batch.delete(Bucket::AuthUsers, user.name);
         self.commit_change(batch)
     }
 
     fn change_password(
         &mut self,
-        change: &pb::AuthUserChangePasswordRequest,
+        request: &pb::AuthUserChangePasswordRequest,
         id: u64,
         batch: &mut Batch,
     ) -> AuthResult {
-        let user = self.user(&change.name).ok_or(ApplyError::UserNotFound)?;
+        let user = self.user(&request.name).ok_or(ApplyError::UserNotFound)?;
         let password = if has_no_password(user) {
             Bytes::new()
         } else {
-            password::select_hash(&change.password, &change.hashed_password, id, &change.name)?
+            password::select_hash(
+                &request.password,
+                &request.hashed_password,
+                id,
+                &request.name,
+            )?
         };
         let user = User {
             password,
@@ -243,64 +264,70 @@ impl AuthStore {
 
     fn grant_role(
         &mut self,
-        grant: &pb::AuthUserGrantRoleRequest,
+        request: &pb::AuthUserGrantRoleRequest,
         batch: &mut Batch,
     ) -> AuthResult {
-        let user = self.user(&grant.user).ok_or(ApplyError::UserNotFound)?;
+        let user = self.user(&request.user).ok_or(ApplyError::UserNotFound)?;
         // As in etcd, the role `root` can be granted even if it does not exist.
-        if grant.role != ROOT_ROLE && self.role(&grant.role).is_none() {
+        if request.role != ROOT_ROLE && self.role(&request.role).is_none() {
             return Err(ApplyError::RoleNotFound);
         }
-        let Err(index) = user.roles.binary_search(&grant.role) else {
+        let Err(index) = user.roles.binary_search(&request.role) else {
             return Ok(());
         };
         let mut user = user.clone();
-        user.roles.insert(index, grant.role.clone());
+        user.roles.insert(index, request.role.clone());
         self.put_user(user, batch);
         self.commit_change(batch)
     }
 
     fn revoke_role(
         &mut self,
-        revoke: &pb::AuthUserRevokeRoleRequest,
+        request: &pb::AuthUserRevokeRoleRequest,
         batch: &mut Batch,
     ) -> AuthResult {
-        if self.enabled && revoke.name == ROOT_USER && revoke.role == ROOT_ROLE {
+        if self.enabled && request.name == ROOT_USER && request.role == ROOT_ROLE {
             return Err(ApplyError::InvalidAuthManagement);
         }
-        let user = self.user(&revoke.name).ok_or(ApplyError::UserNotFound)?;
-        let user = without_role(user, &revoke.role).ok_or(ApplyError::RoleNotGranted)?;
+        let user = self.user(&request.name).ok_or(ApplyError::UserNotFound)?;
+        let user = without_role(user, &request.role).ok_or(ApplyError::RoleNotGranted)?;
         self.put_user(user, batch);
         self.commit_change(batch)
     }
 
-    fn add_role(&mut self, add: &pb::AuthRoleAddRequest, batch: &mut Batch) -> AuthResult {
-        if add.name.is_empty() {
+    fn add_role(&mut self, request: &pb::AuthRoleAddRequest, batch: &mut Batch) -> AuthResult {
+        if request.name.is_empty() {
             return Err(ApplyError::RoleEmpty);
         }
-        if self.role(&add.name).is_some() {
+        if self.role(&request.name).is_some() {
             return Err(ApplyError::RoleExists);
         }
         let role = Role {
-            name: add.name.clone(),
+            name: request.name.clone(),
             key_permission: Vec::new(),
         };
         self.put_role(role, batch);
         self.commit_change(batch)
     }
 
-    fn delete_role(&mut self, delete: &pb::AuthRoleDeleteRequest, batch: &mut Batch) -> AuthResult {
-        if self.enabled && delete.role == ROOT_ROLE {
+    fn delete_role(
+        &mut self,
+        request: &pb::AuthRoleDeleteRequest,
+        batch: &mut Batch,
+    ) -> AuthResult {
+        if self.enabled && request.role == ROOT_ROLE {
             return Err(ApplyError::InvalidAuthManagement);
         }
         let roles = std::sync::Arc::make_mut(&mut self.roles);
-        let role = roles.remove(&delete.role).ok_or(ApplyError::RoleNotFound)?;
+        let role = roles
+            .remove(&request.role)
+            .ok_or(ApplyError::RoleNotFound)?;
         batch.delete(Bucket::AuthRoles, role.name);
-        let holders = self
+        let updated_users = self
             .users
             .values()
-            .filter_map(|user| without_role(user, &delete.role));
-        for user in holders.collect::<Vec<_>>() {
+            .filter_map(|user| without_role(user, &request.role));
+        for user in updated_users.collect::<Vec<_>>() {
             self.put_user(user, batch);
         }
         self.commit_change(batch)
@@ -308,15 +335,18 @@ impl AuthStore {
 
     fn grant_permission(
         &mut self,
-        grant: &pb::AuthRoleGrantPermissionRequest,
+        request: &pb::AuthRoleGrantPermissionRequest,
         batch: &mut Batch,
     ) -> AuthResult {
-        let permission = grant.perm.as_ref().ok_or(ApplyError::PermissionNotGiven)?;
+        let permission = request
+            .perm
+            .as_ref()
+            .ok_or(ApplyError::PermissionNotGiven)?;
         if !ranges::is_valid(&permission.key, &permission.range_end) {
             return Err(ApplyError::InvalidAuthManagement);
         }
         let mut role = self
-            .role(&grant.name)
+            .role(&request.name)
             .ok_or(ApplyError::RoleNotFound)?
             .clone();
         let permissions = &mut role.key_permission;
@@ -339,17 +369,17 @@ impl AuthStore {
 
     fn revoke_permission(
         &mut self,
-        revoke: &pb::AuthRoleRevokePermissionRequest,
+        request: &pb::AuthRoleRevokePermissionRequest,
         batch: &mut Batch,
     ) -> AuthResult {
         let mut role = self
-            .role(&revoke.role)
+            .role(&request.role)
             .ok_or(ApplyError::RoleNotFound)?
             .clone();
-        let before = role.key_permission.len();
+        let len_before = role.key_permission.len();
         role.key_permission
-            .retain(|other| other.key != revoke.key || other.range_end != revoke.range_end);
-        if role.key_permission.len() == before {
+            .retain(|other| other.key != request.key || other.range_end != request.range_end);
+        if role.key_permission.len() == len_before {
             return Err(ApplyError::PermissionNotGranted);
         }
         self.put_role(role, batch);
@@ -364,7 +394,7 @@ fn sort_permissions(permissions: &mut [Permission]) {
 /// Returns a copy of the user without the role, or `None` if the user does not have that role.
 fn without_role(user: &User, role: &Bytes) -> Option<User> {
     let mut user = user.clone();
-    let before = user.roles.len();
+    let len_before = user.roles.len();
     user.roles.retain(|granted_role| granted_role != role);
-    (user.roles.len() < before).then_some(user)
+    (user.roles.len() < len_before).then_some(user)
 }

@@ -133,13 +133,13 @@ impl AuthStore {
         if user.auth_revision < self.revision {
             return Err(ApplyError::AuthOldRevision);
         }
-        let permitted = |ranges: &UserRanges| match access {
+        let is_permitted = |ranges: &UserRanges| match access {
             Access::Read => ranges.read.contains(key, range_end),
             Access::Write => ranges.write.contains(key, range_end),
         };
         match self.user(&user.username) {
             Some(user) if has_root_role(user) => Ok(()),
-            Some(user) if self.ranges.get(&user.name).is_some_and(permitted) => Ok(()),
+            Some(user) if self.ranges.get(&user.name).is_some_and(is_permitted) => Ok(()),
             _ => Err(ApplyError::PermissionDenied),
         }
     }

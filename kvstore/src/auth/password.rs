@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn known_hashes() {
+    fn hashes_match_the_reference_test_vectors() {
         // Test vectors of the reference implementation.
         let vectors = [
             (
@@ -107,11 +107,11 @@ mod tests {
                 "$2a$10$fVH8e28OQRj9tqiDXs1e1uxpsjN0c7II7YPKXua2NAKYvM6iQk7dq",
             ),
         ];
-        for (password, text) in vectors {
-            let salt = bcrypt::BASE_64.decode(&text[7..29]).unwrap();
+        for (password, expected_hash) in vectors {
+            let salt = bcrypt::BASE_64.decode(&expected_hash[7..29]).unwrap();
             let salt = salt.try_into().unwrap();
-            assert_eq!(hash(password.as_bytes(), salt, 10).unwrap(), text);
-            assert!(matches(text.as_bytes(), password.as_bytes()));
+            assert_eq!(hash(password.as_bytes(), salt, 10).unwrap(), expected_hash);
+            assert!(matches(expected_hash.as_bytes(), password.as_bytes()));
         }
     }
 
@@ -149,13 +149,13 @@ mod tests {
 
     #[test]
     fn a_pre_hashed_password_is_stored_unchanged() {
-        let stored = |password: &str, hashed: &str| {
+        let stored_hash = |password: &str, hashed: &str| {
             select_hash(password.as_bytes(), hashed.as_bytes(), 1, b"u")
         };
-        assert_eq!(stored("", "JDJhJA==").unwrap(), "$2a$");
-        assert_eq!(stored("plain", "JDJhJA==").unwrap(), "$2a$");
-        assert_eq!(stored("", "").unwrap(), "");
-        assert_eq!(stored("", "%"), Err(ApplyError::NoPasswordUser));
+        assert_eq!(stored_hash("", "JDJhJA==").unwrap(), "$2a$");
+        assert_eq!(stored_hash("plain", "JDJhJA==").unwrap(), "$2a$");
+        assert_eq!(stored_hash("", "").unwrap(), "");
+        assert_eq!(stored_hash("", "%"), Err(ApplyError::NoPasswordUser));
     }
 
     #[test]

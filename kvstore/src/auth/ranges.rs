@@ -111,19 +111,24 @@ impl Ranges {
 
     /// Returns whether the union contains all keys specified by a request's `key` and `range_end`.
     pub(super) fn contains(&self, key: &Bytes, range_end: &Bytes) -> bool {
-        let wanted = Range::new(key, range_end);
-        if range_end.is_empty() || compare_bounds(&wanted.begin, &wanted.end).is_lt() {
+        let requested = Range::new(key, range_end);
+        if range_end.is_empty() || compare_bounds(&requested.begin, &requested.end).is_lt() {
             // Only the last range that begins at or before `key` can contain it.
             let upper_bound = self
                 .0
                 .partition_point(|range| compare_bounds(&range.begin, key).is_le());
             let candidate = upper_bound.checked_sub(1).map(|index| &self.0[index]);
-            return candidate
-                .is_some_and(|range| wanted.compare(range).is_eq() && wanted.is_within(range));
+            return candidate.is_some_and(|range| {
+                requested.compare(range).is_eq() && requested.is_within(range)
+            });
         }
-        let overlapping = || self.0.iter().filter(|range| wanted.compare(range).is_eq());
+        let overlapping = || {
+            self.0
+                .iter()
+                .filter(|range| requested.compare(range).is_eq())
+        };
         // Adjacent ranges have been merged, so if several ranges overlap the request, there is a gap between them.
-        overlapping().count() == 1 && overlapping().all(|range| wanted.is_within(range))
+        overlapping().count() == 1 && overlapping().all(|range| requested.is_within(range))
     }
 }
 
@@ -155,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn containment_table() {
+    fn contains_handles_single_keys_adjacent_unbounded_and_inverted_ranges() {
         // (permitted, key, range_end, expected)
         type Case = (
             &'static [(&'static str, &'static str)],
@@ -194,10 +199,10 @@ mod tests {
             // The empty key sorts after every key.
             (&[("a", "\0")], "", "", false),
         ];
-        for (permitted, key, end, outcome) in cases {
+        for (permitted, key, end, expected) in cases {
             let ranges = readable(permitted);
             let contained = ranges.contains(&Bytes::from(*key), &Bytes::from(*end));
-            assert_eq!(contained, *outcome, "{key:?} {end:?} in {permitted:?}");
+            assert_eq!(contained, *expected, "{key:?} {end:?} in {permitted:?}");
         }
     }
 
@@ -228,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn valid_permission_ranges() {
+    fn permission_ranges_with_an_empty_key_or_inverted_bounds_are_invalid() {
         assert!(is_valid(b"a", b"") && is_valid(b"a", b"b") && is_valid(b"a", b"\0"));
         assert!(
             !is_valid(b"", b"")
@@ -241,7 +246,7 @@ mod tests {
     proptest! {
         /// A range is contained if and only if each of its keys is. The alphabet is small enough to try all keys.
         #[test]
-        fn containment_is_per_key(
+        fn a_range_is_contained_only_if_all_of_its_keys_are(
             permitted in proptest::collection::vec((1u8..9, 0u8..10), 0..5),
             key in 1u8..9,
             end in 0u8..10,
@@ -271,8 +276,8 @@ mod tests {
             )
             .read;
             let contained = ranges.contains(&vec![key].into(), &range_end(end));
-            let all_permitted = |wanted: &dyn Fn(u8) -> bool| (1u8..9).all(|k| {
-                !wanted(k) || permissions.iter().any(|(begin, end)| covers(*begin, *end, k))
+            let all_permitted = |is_requested: &dyn Fn(u8) -> bool| (1u8..9).all(|k| {
+                !is_requested(k) || permissions.iter().any(|(begin, end)| covers(*begin, *end, k))
             });
             if end == 0 {
                 prop_assert_eq!(contained, all_permitted(&|k| k == key));

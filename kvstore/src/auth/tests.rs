@@ -43,8 +43,8 @@ impl Fixture {
         }
         fixture.apply_ok(grant_role("root", "root"));
         fixture.apply_ok(role_add("r"));
-        fixture.apply_ok(grant("r", "a", "c", Type::Write));
-        fixture.apply_ok(grant("r", "b", "", Type::Read));
+        fixture.apply_ok(grant_permission("r", "a", "c", Type::Write));
+        fixture.apply_ok(grant_permission("r", "b", "", Type::Read));
         fixture.apply_ok(grant_role("u", "r"));
         fixture.apply_ok(enable());
         fixture
@@ -145,7 +145,12 @@ fn revoke_role(name: &str, role: &str) -> InternalRaftRequest {
     request(|r| r.auth_user_revoke_role = Some(AuthUserRevokeRoleRequest { name, role }))
 }
 
-fn grant(role: &str, key: &'static str, end: &'static str, kind: Type) -> InternalRaftRequest {
+fn grant_permission(
+    role: &str,
+    key: &'static str,
+    end: &'static str,
+    kind: Type,
+) -> InternalRaftRequest {
     let perm = Permission {
         perm_type: kind as i32,
         key: key.into(),
@@ -159,7 +164,7 @@ fn grant(role: &str, key: &'static str, end: &'static str, kind: Type) -> Intern
     })
 }
 
-fn revoke(role: &str, key: &'static str, end: &'static str) -> InternalRaftRequest {
+fn revoke_permission(role: &str, key: &'static str, end: &'static str) -> InternalRaftRequest {
     request(|r| {
         r.auth_role_revoke_permission = Some(AuthRoleRevokePermissionRequest {
             role: role.to_owned().into(),
@@ -205,7 +210,7 @@ fn auth_revisions_match_etcd() {
         user_add("root"),
         user_add("u"),
         role_add("r"),
-        grant("r", "a", "", Type::Read),
+        grant_permission("r", "a", "", Type::Read),
         grant_role("u", "r"),
         grant_role("root", "root"),
     ] {
@@ -247,11 +252,17 @@ fn invalid_auth_requests_are_rejected() {
         (role_add(""), RoleEmpty),
         (role_add("r"), RoleExists),
         (role_delete("x"), RoleNotFound),
-        (grant("x", "a", "", Type::Read), RoleNotFound),
-        (grant("r", "", "", Type::Read), InvalidAuthManagement),
-        (grant("r", "b", "a", Type::Read), InvalidAuthManagement),
-        (revoke("x", "a", ""), RoleNotFound),
-        (revoke("r", "a", ""), PermissionNotGranted),
+        (grant_permission("x", "a", "", Type::Read), RoleNotFound),
+        (
+            grant_permission("r", "", "", Type::Read),
+            InvalidAuthManagement,
+        ),
+        (
+            grant_permission("r", "b", "a", Type::Read),
+            InvalidAuthManagement,
+        ),
+        (revoke_permission("x", "a", ""), RoleNotFound),
+        (revoke_permission("r", "a", ""), PermissionNotGranted),
         (authenticate("root"), AuthNotEnabled),
         (
             request(|r| r.auth_user_get = Some(AuthUserGetRequest { name: "x".into() })),
@@ -299,7 +310,7 @@ fn auth_rows_match_etcd() {
     let mut fixture = Fixture::new();
     fixture.apply_ok(user_add("u"));
     fixture.apply_ok(role_add("r"));
-    fixture.apply_ok(grant("r", "k", "", Type::Readwrite));
+    fixture.apply_ok(grant_permission("r", "k", "", Type::Readwrite));
     fixture.apply_ok(grant_role("u", "r"));
     let view = fixture.backend.view().unwrap();
     let row = |bucket, key: &str| view.get(bucket, key.as_bytes()).unwrap();
@@ -351,9 +362,9 @@ fn permissions_of_a_role_are_sorted_and_replaced() {
     fixture.apply_ok(role_add("r"));
     fixture.apply_ok(role_add("root"));
     for (key, end) in [("m", ""), ("a", "c"), ("z", "")] {
-        fixture.apply_ok(grant("r", key, end, Type::Read));
+        fixture.apply_ok(grant_permission("r", key, end, Type::Read));
     }
-    fixture.apply_ok(grant("r", "m", "", Type::Write));
+    fixture.apply_ok(grant_permission("r", "m", "", Type::Write));
     let get = |fixture: &mut Fixture, role: &str| {
         let role = role.to_owned().into();
         match fixture.apply_ok(request(|r| {
@@ -370,7 +381,7 @@ fn permissions_of_a_role_are_sorted_and_replaced() {
         .collect();
     assert_eq!(keys, [b"a", b"m", b"z"]);
     assert_eq!(permissions[1].perm_type, Type::Write as i32);
-    fixture.apply_ok(revoke("r", "m", ""));
+    fixture.apply_ok(revoke_permission("r", "m", ""));
     assert_eq!(get(&mut fixture, "r").len(), 2);
     let root = get(&mut fixture, "root");
     assert_eq!(

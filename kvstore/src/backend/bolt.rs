@@ -37,12 +37,12 @@ impl BoltBackend {
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
     ) -> Result<Self, E> {
         let mut outcome = Ok(());
-        let checked = file.check_with(Bucket::Key.name().as_bytes(), &mut |key, value| {
+        let result = file.check_with(Bucket::Key.name().as_bytes(), &mut |key, value| {
             if outcome.is_ok() {
                 outcome = visit(key, value);
             }
         });
-        let database = checked.map_err(BackendError::from)?;
+        let database = result.map_err(BackendError::from)?;
         outcome.map(|()| BoltBackend(database))
     }
 }

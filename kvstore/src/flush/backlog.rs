@@ -63,8 +63,8 @@ struct State {
     /// When the flush thread started its current work, if it is busy.
     working_since: Option<Instant>,
     /// The raft configuration as of the last entry that was enqueued.
-    configuration: Option<Arc<ConfState>>,
-    /// Number of batches that the flush thread has taken. `committed` counts those that it has also committed.
+    conf_state: Option<Arc<ConfState>>,
+    /// Number of batches that the flush thread has taken. `batches_committed` counts those that it has also committed.
     batches_taken: u64,
     batches_committed: u64,
     /// Compactions that have been recorded in the backend and are ready to run.
@@ -111,7 +111,7 @@ impl Backlog {
             policy: CommitPolicy::new(config),
             in_flight_bytes: 0,
             working_since: None,
-            configuration: None,
+            conf_state: None,
             batches_taken: 0,
             batches_committed: 0,
             compactions: VecDeque::new(),
@@ -149,8 +149,8 @@ impl Backlog {
         state.policy.add(now, rows, bytes);
         // Both of these need the file. A new member waits for an image that includes it, and a compaction only starts
         // once it has been committed.
-        if state.configuration != position.conf_state || !jobs.is_empty() {
-            state.configuration.clone_from(&position.conf_state);
+        if state.conf_state != position.conf_state || !jobs.is_empty() {
+            state.conf_state.clone_from(&position.conf_state);
             state.policy.request();
         }
         let pending = &mut state.pending;
@@ -271,12 +271,12 @@ impl Backlog {
     /// Completes pending [`Self::defragment`] requests. `Ok(n)` completes the oldest `n`, and an error fails all of
     /// them.
     pub(super) fn complete_defrag_requests(&self, outcome: Result<usize, FatalError>) {
-        let waiting: Vec<_> = {
+        let completed_callbacks: Vec<_> = {
             let callbacks = &mut self.state.lock().defrag_callbacks;
             let count = *outcome.as_ref().unwrap_or(&callbacks.len());
             callbacks.drain(..count).collect()
         };
-        for on_done in waiting {
+        for on_done in completed_callbacks {
             on_done(outcome.clone().map(drop));
         }
     }

@@ -1,7 +1,7 @@
 //! Runs defragmentation on the flush thread, one step at a time between commits.
 //!
 //! Invariant: a defragmentation only succeeds once it has freed the rows of every earlier compaction. If a reader
-//! prevents that, it fails with an [`BlockReason`].
+//! prevents that, it fails with a [`BlockReason`].
 
 use std::time::{Duration, Instant};
 
@@ -50,8 +50,8 @@ pub(crate) struct Blockers {
 /// A defragmentation in progress.
 pub(super) struct DefragRun {
     progress: Defragmentation,
-    /// Number of defragmentation requests that were pending when this defragmentation started. `compacted` is the
-    /// compaction revision at that time.
+    /// Number of defragmentation requests that were pending when this defragmentation started. `compact_revision` is
+    /// the compaction revision at that time.
     request_count: usize,
     compact_revision: i64,
     started_at: Instant,
@@ -92,8 +92,8 @@ impl Background {
                 run.last_progress_at = Instant::now();
                 None
             }
-            (Ok(false), Some(reader)) => (run.last_progress_at.elapsed() > self.reader_timeout())
-                .then(|| Err(FatalError::Commit(reader.to_string()))),
+            (Ok(false), Some(reason)) => (run.last_progress_at.elapsed() > self.reader_timeout())
+                .then(|| Err(FatalError::Commit(reason.to_string()))),
             (Ok(true), _) => {
                 failpoint!("defragBeforeRename");
                 Some(Ok(run.request_count))
@@ -137,8 +137,8 @@ impl Background {
                 Some(quota) => progress.with_limit(quota),
                 None => progress,
             },
-            // Count the requests before reading `compacted`, so that it covers every compaction that preceded one of
-            // those requests.
+            // Count the requests before reading the compaction revision, so that it covers every compaction that
+            // preceded one of those requests.
             request_count: self.backlog.pending_defrag_requests(),
             compact_revision: self.keyspace.compacted(),
             started_at: Instant::now(),

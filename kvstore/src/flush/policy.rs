@@ -1,7 +1,7 @@
 //! The commit policy, which alone decides when the backend commits. It performs no I/O and never reads the clock.
 //!
 //! Invariant: no change waits longer than the interval for its commit to become due. In any period of `n` intervals,
-//! at most `n` + [`BURST`] commits are due to time alone.
+//! the timer alone triggers at most `n` + [`BURST`] commits.
 
 use std::time::{Duration, Instant};
 
@@ -29,7 +29,7 @@ pub(super) struct CommitPolicy {
     pending: Option<Changes>,
     /// When the last token was taken, and what then remained in the bucket. Tokens are measured in time: one token is
     /// one interval.
-    bucket: Option<(Instant, Duration)>,
+    token_bucket: Option<(Instant, Duration)>,
 }
 
 /// A summary of the changes that are waiting for a commit.
@@ -49,7 +49,7 @@ impl CommitPolicy {
             rows_max: config.flush_rows,
             bytes_max: config.flush_bytes.min(quota_share.unwrap_or(usize::MAX)),
             pending: None,
-            bucket: None,
+            token_bucket: None,
         }
     }
 
@@ -86,19 +86,20 @@ impl CommitPolicy {
 
     /// Records that the pending changes are being committed.
     pub(super) fn begin_commit(&mut self, now: Instant) {
-        // A full batch takes a token too, so that time adds no commits to a load that fills a batch in every interval.
+        // A full batch takes a token too, so that the timer adds no commits under a load that fills a batch in every
+        // interval.
         if self
             .pending
             .take()
             .is_some_and(|pending| !pending.is_requested)
         {
-            self.bucket = Some((now, self.tokens(now).saturating_sub(self.interval)));
+            self.token_bucket = Some((now, self.tokens(now).saturating_sub(self.interval)));
         }
     }
 
     fn tokens(&self, now: Instant) -> Duration {
         let capacity = self.interval.saturating_mul(BURST);
-        self.bucket.map_or(capacity, |(taken_at, remaining)| {
+        self.token_bucket.map_or(capacity, |(taken_at, remaining)| {
             let refill = now.saturating_duration_since(taken_at);
             remaining.saturating_add(refill).min(capacity)
         })
@@ -200,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_covers_only_the_pending_changes_and_takes_no_token() {
+    fn a_requested_commit_covers_only_pending_changes_and_is_not_rate_limited() {
         let mut policy = policy(|_| {});
         let now = Instant::now();
         for _ in 0..2 * BURST {
@@ -218,7 +219,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn commits_are_neither_late_nor_frequent(steps in btree_set(0..3000u64, 0..200)) {
+        fn commits_meet_their_deadline_and_respect_the_rate_limit(steps in btree_set(0..3000u64, 0..200)) {
             let changes: Vec<_> = steps.iter().map(|step| step * 10).collect();
             let commits = commits(policy(|_| {}), changes.clone());
             for change in changes {

@@ -67,9 +67,9 @@ struct Timer {
     is_checkpointed: bool,
     expiry: Instant,
     /// The lease's entry in `revocations`.
-    revocation: Instant,
+    revoke_at: Instant,
     /// The lease's entry in `due_checkpoints`.
-    checkpoint: Option<Instant>,
+    checkpoint_at: Option<Instant>,
 }
 
 /// The result of a renewal.
@@ -207,14 +207,14 @@ impl Lessor {
         let mut expiry = deadline_after(now, timer.granted_s);
         if let Some(overlap_end) = self.overlap_end {
             // Keep the time that the previous leader may still promise, but not the delay that `spread_expiries` added.
-            let promised = timer
+            let promised_expiry = timer
                 .expiry
                 .min(deadline_after(overlap_end, timer.granted_s));
-            expiry = expiry.max(promised);
+            expiry = expiry.max(promised_expiry);
         }
         let renewed = Timer {
             expiry,
-            revocation: expiry,
+            revoke_at: expiry,
             ..timer
         };
         self.schedule(now, id, renewed);
@@ -245,8 +245,8 @@ impl Lessor {
 
     /// Returns whether there are leases to revoke or checkpoints to propose.
     pub fn is_due(&self, now: Instant) -> bool {
-        let first = [self.revocations.first(), self.due_checkpoints.first()];
-        first
+        let next_entries = [self.revocations.first(), self.due_checkpoints.first()];
+        next_entries
             .into_iter()
             .flatten()
             .any(|(due_at, _)| *due_at <= now)
@@ -261,7 +261,7 @@ impl Lessor {
             let retry_at = now + REVOKE_RETRY_INTERVAL;
             self.revocations.insert((retry_at, *id));
             if let Some(timer) = self.timers.get_mut(id) {
-                timer.revocation = retry_at;
+                timer.revoke_at = retry_at;
             }
         }
         expired.into_iter().map(|(_, id)| id).collect()
@@ -276,13 +276,13 @@ impl Lessor {
             let Some(timer) = self.timers.get_mut(&id) else {
                 continue;
             };
-            timer.checkpoint = None;
+            timer.checkpoint_at = None;
             let remaining = timer.expiry.saturating_duration_since(now);
             if remaining.is_zero() {
                 continue;
             }
             let next_checkpoint_at = now + CHECKPOINT_INTERVAL;
-            timer.checkpoint = Some(next_checkpoint_at);
+            timer.checkpoint_at = Some(next_checkpoint_at);
             timer.is_checkpointed = true;
             self.due_checkpoints.insert((next_checkpoint_at, id));
             checkpoints.push(LeaseCheckpoint {
@@ -298,8 +298,8 @@ impl Lessor {
             granted_s: times.granted_s,
             is_checkpointed: times.checkpointed_s > 0,
             expiry,
-            revocation: expiry,
-            checkpoint: None,
+            revoke_at: expiry,
+            checkpoint_at: None,
         };
         self.schedule(now, id, timer);
     }
@@ -308,17 +308,18 @@ impl Lessor {
     /// remaining time by at most one checkpoint interval.
     fn schedule(&mut self, now: Instant, id: i64, mut timer: Timer) {
         let is_long = timer.expiry.saturating_duration_since(now) > CHECKPOINT_INTERVAL;
-        timer.checkpoint = (self.checkpoints_enabled && is_long).then(|| now + CHECKPOINT_INTERVAL);
-        if let Some(due_at) = timer.checkpoint {
+        timer.checkpoint_at =
+            (self.checkpoints_enabled && is_long).then(|| now + CHECKPOINT_INTERVAL);
+        if let Some(due_at) = timer.checkpoint_at {
             self.due_checkpoints.insert((due_at, id));
         }
-        self.revocations.insert((timer.revocation, id));
+        self.revocations.insert((timer.revoke_at, id));
         self.timers.insert(id, timer);
     }
 
     fn unschedule(&mut self, id: i64, timer: &Timer) {
-        self.revocations.remove(&(timer.revocation, id));
-        if let Some(due_at) = timer.checkpoint {
+        self.revocations.remove(&(timer.revoke_at, id));
+        if let Some(due_at) = timer.checkpoint_at {
             self.due_checkpoints.remove(&(due_at, id));
         }
     }

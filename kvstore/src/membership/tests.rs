@@ -134,17 +134,17 @@ fn invalid_changes_are_rejected_in_the_same_order_as_etcd() {
             malformed(),
         ),
     ];
-    for (change, error) in cases {
+    for (change, expected) in cases {
         let mut membership = sample_membership();
         let before = membership.clone();
-        let rejected = apply(&mut membership, &change).unwrap_err();
-        match (&rejected, &error) {
-            (Malformed(_), Malformed(_)) => assert_eq!(rejected.to_apply_error(), None),
+        let rejection = apply(&mut membership, &change).unwrap_err();
+        match (&rejection, &expected) {
+            (Malformed(_), Malformed(_)) => assert_eq!(rejection.to_apply_error(), None),
             _ => {
-                assert_eq!(rejected, error, "{change:?}");
+                assert_eq!(rejection, expected, "{change:?}");
                 assert_eq!(
-                    rejected.to_apply_error().unwrap().to_string(),
-                    rejected.to_string()
+                    rejection.to_apply_error().unwrap().to_string(),
+                    rejection.to_string()
                 );
             }
         }
@@ -156,8 +156,8 @@ fn invalid_changes_are_rejected_in_the_same_order_as_etcd() {
 fn the_last_voter_cannot_be_removed() {
     let mut membership = sample_membership();
     apply(&mut membership, &remove(1)).unwrap();
-    let rejected = apply(&mut membership, &remove(2));
-    assert_eq!(rejected, Err(MembershipError::LastVoter));
+    let result = apply(&mut membership, &remove(2));
+    assert_eq!(result, Err(MembershipError::LastVoter));
     assert!(!membership.is_removed(MemberId(2)));
     // A learner can be removed, and so can the voter once there is another one.
     apply(&mut membership, &promote(3)).unwrap();
@@ -338,29 +338,29 @@ fn corrupt_rows_are_errors() {
         let mut batch = Batch::default();
         batch.put(bucket, key, row);
         backend.commit(&batch).unwrap();
-        let loaded = Membership::load(&*backend.view().unwrap());
-        assert!(matches!(loaded, Err(BackendError::Damaged(_))), "{key}");
+        let result = Membership::load(&*backend.view().unwrap());
+        assert!(matches!(result, Err(BackendError::Damaged(_))), "{key}");
     }
 }
 
 #[test]
-fn membership_comes_from_the_database_or_the_document() {
+fn merge_prefers_the_v2store_before_3_6_and_the_database_from_3_6() {
     let with_version = |version: Option<Version>, members: &[Member]| {
         Membership::new(members.to_vec(), [MemberId(9)], version)
     };
     let v = |minor| Some(Version::new(3, minor, 0));
-    let old = with_version(v(4), &[member(1, "stale")]);
+    let old_database = with_version(v(4), &[member(1, "stale")]);
     let document = with_version(v(4), &[member(1, "u1"), learner(2, "u2")]);
     assert_eq!(
-        Membership::merge(old.clone(), Some(document.clone())),
+        Membership::merge(old_database.clone(), Some(document.clone())),
         document
     );
     assert_eq!(
         Membership::merge(with_version(None, &[]), Some(document.clone())),
         document
     );
-    assert_eq!(Membership::merge(old.clone(), None), old);
-    // A document has no name until the member publishes it.
+    assert_eq!(Membership::merge(old_database.clone(), None), old_database);
+    // The v2store document has no name for a member until the member publishes it.
     let named = Member {
         name: "n2".into(),
         ..learner(2, "stale")
@@ -373,12 +373,12 @@ fn membership_comes_from_the_database_or_the_document() {
     assert_eq!(merged.member(MemberId(2)).unwrap().peer_urls, ["u2"]);
     assert_eq!(merged.member(MemberId(3)), None);
     // From 3.6 on the database is authoritative, but promotions may be only in the document.
-    let new = with_version(
+    let new_database = with_version(
         v(6),
         &[learner(1, "u1"), learner(2, "u2"), learner(3, "u3")],
     );
     let merged = Membership::merge(
-        new,
+        new_database,
         Some(with_version(v(6), &[member(1, "x"), learner(2, "x")])),
     );
     let expected = with_version(v(6), &[member(1, "u1"), learner(2, "u2"), learner(3, "u3")]);

@@ -10,7 +10,7 @@ use std::borrow::Cow;
 use super::{
     history::{Generation, History, PutHead, RowShape},
     live_count::LiveCount,
-    names::{Names, common_len, insert},
+    packed_keys::{PackedKeys, common_prefix_len, insert},
     revision::{Revision, RowKey},
 };
 
@@ -22,7 +22,7 @@ const BLOCK_BYTES_MAX: usize = 8 << 10;
 /// A run of adjacent keys in the index.
 #[derive(Debug, Default)]
 pub(crate) struct Block {
-    pub names: Names,
+    pub names: PackedKeys,
     /// The tree records creations and deletions here. The block only adjusts it when keys move between blocks.
     pub live: LiveCount,
     records: Vec<Record>,
@@ -141,8 +141,8 @@ impl Block {
     fn take_history(&mut self, position: usize) -> History {
         match self.records[position].decode() {
             Ok(index) => {
-                let moved = History::restored_tombstone(Revision::default());
-                std::mem::replace(&mut self.histories[index], moved)
+                let placeholder = History::restored_tombstone(Revision::default());
+                std::mem::replace(&mut self.histories[index], placeholder)
             }
             Err((created, shape)) => History::created(created, shape),
         }
@@ -188,9 +188,9 @@ impl Block {
     fn split(&mut self, split_at: usize, new_blocks: &mut Vec<(Vec<u8>, Block)>) {
         let mut right = self.take(split_at..self.len());
         *self = self.take(0..split_at);
-        let last = self.names.get(split_at - 1).to_vec();
+        let last_key = self.names.get(split_at - 1).to_vec();
         let mut separator = right.names.get(0).to_vec();
-        separator.truncate(common_len(&last, &separator) + 1);
+        separator.truncate(common_prefix_len(&last_key, &separator) + 1);
         // One half may still be too large because of a long key.
         for block in [&mut *self, &mut right] {
             if block.is_too_large() {
@@ -245,14 +245,14 @@ impl Block {
         from: usize,
         revision: i64,
         limit: usize,
-        dropped: &mut Vec<RowKey>,
+        dropped_rows: &mut Vec<RowKey>,
     ) -> Option<Box<[u8]>> {
         // Keys that have not been modified since their creation have nothing to compact.
         if self.histories.is_empty() {
             return None;
         }
-        let end = dropped.len().saturating_add(limit);
-        let mut removed = Vec::new();
+        let end = dropped_rows.len().saturating_add(limit);
+        let mut removed_positions = Vec::new();
         let mut can_inline = false;
         let mut resume_key = None;
         for position in from..self.len() {
@@ -263,15 +263,15 @@ impl Block {
             if !history.is_compactable(revision) {
                 continue;
             }
-            let remaining = end - dropped.len();
-            let emptied = history.compact(revision, remaining, |revision, tombstone| {
-                dropped.push(RowKey {
+            let remaining = end - dropped_rows.len();
+            let is_empty = history.compact(revision, remaining, |revision, tombstone| {
+                dropped_rows.push(RowKey {
                     revision,
                     tombstone,
                 });
             });
-            if emptied {
-                removed.push(position);
+            if is_empty {
+                removed_positions.push(position);
             } else if history.is_compactable(revision) {
                 resume_key = Some(self.names.get(position).to_vec().into());
                 break;
@@ -279,8 +279,8 @@ impl Block {
                 can_inline |= history.as_created().is_some();
             }
         }
-        if !removed.is_empty() || can_inline {
-            let is_retained = |position: &usize| removed.binary_search(position).is_err();
+        if !removed_positions.is_empty() || can_inline {
+            let is_retained = |position: &usize| removed_positions.binary_search(position).is_err();
             *self = self.take((0..self.len()).filter(is_retained));
         }
         resume_key

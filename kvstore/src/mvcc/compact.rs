@@ -43,18 +43,18 @@ pub(crate) fn compact(
     mut delete: impl FnMut(Batch, usize, bool) -> Result<(), ApplyError>,
 ) -> Result<(), ApplyError> {
     let mut resume_key = None;
-    let mut dropped = Vec::new();
+    let mut dropped_rows = Vec::new();
     loop {
-        let limit = ROWS_PER_LOCK.min(MAX_COLLECTED_ROWS - dropped.len());
+        let limit = ROWS_PER_LOCK.min(MAX_COLLECTED_ROWS - dropped_rows.len());
         resume_key = keyspace
             .index
-            .compact(revision, resume_key, limit, &mut dropped);
+            .compact(revision, resume_key, limit, &mut dropped_rows);
         cancellation.advance(0)?;
-        if resume_key.is_some() && dropped.len() < MAX_COLLECTED_ROWS {
+        if resume_key.is_some() && dropped_rows.len() < MAX_COLLECTED_ROWS {
             continue;
         }
-        dropped.sort_unstable();
-        let mut rest = &dropped[..];
+        dropped_rows.sort_unstable();
+        let mut rest = &dropped_rows[..];
         loop {
             let (rows, remaining) = rest.split_at(rest.len().min(rows_per_batch.max(1)));
             let mut batch = Batch::default();
@@ -74,7 +74,7 @@ pub(crate) fn compact(
             }
             rest = remaining;
         }
-        dropped.clear();
+        dropped_rows.clear();
     }
 }
 
@@ -84,7 +84,7 @@ mod tests {
     use crate::{
         backend::{Backend, Op, memory::MemoryBackend},
         mvcc::{
-            history::any_row,
+            history::placeholder_shape,
             keyspace::{FIRST_REVISION, NEVER_COMPACTED, Restored},
             revision::Revision,
             tree::Tree,
@@ -102,7 +102,9 @@ mod tests {
         let keyspace = Keyspace::new(restored, MemoryBackend::default().view().unwrap(), 0);
         for main in 2..2 + 2 * keys as i64 {
             let key = (u64::MAX - main as u64 % keys).to_be_bytes();
-            keyspace.index.put(&key, Revision::new(main, 0), any_row);
+            keyspace
+                .index
+                .put(&key, Revision::new(main, 0), placeholder_shape);
         }
         keyspace.publish(1 + 2 * keys as i64, 1 + 2 * keys as i64);
         keyspace

@@ -35,8 +35,8 @@ use crate::{
 /// [`Reader::stream_response`](crate::Reader::stream_response) to read them.
 ///
 /// Compaction does not delete those records while this value exists. The protection expires after ten minutes, or after
-/// three minutes in which no chunk is read. It also expires once new writes have taken half of the room that was
-/// left below the quota when a compaction began to wait for it.
+/// three minutes in which no chunk is read. It also expires once new writes have used half of the space that was left
+/// below the quota when a compaction started to wait for it.
 #[derive(Clone)]
 pub struct Deferred {
     pub(super) response: Response,
@@ -95,7 +95,7 @@ pub(super) struct Read {
 /// Executes or defers the reads of one request.
 pub(crate) struct Reads {
     /// Maximum number of bytes to read immediately, or `None` for no limit.
-    bytes_max: Option<usize>,
+    max_bytes: Option<usize>,
     /// Counts the bytes read so far. Created on the first read, because most requests have none.
     cancellation: Option<Cancellation>,
     operation: usize,
@@ -106,18 +106,18 @@ impl Reads {
     /// Creates a policy that executes all reads immediately.
     pub(crate) fn immediate() -> Reads {
         Reads {
-            bytes_max: None,
+            max_bytes: None,
             cancellation: None,
             operation: 0,
             deferred: Vec::new(),
         }
     }
 
-    /// Creates a policy that executes reads immediately until their total size would exceed `bytes_max`. The read that
+    /// Creates a policy that executes reads immediately until their total size would exceed `max_bytes`. The read that
     /// crosses the limit is deferred, and so are all later reads.
-    pub(crate) fn with_budget(bytes_max: usize) -> Reads {
+    pub(crate) fn with_budget(max_bytes: usize) -> Reads {
         Reads {
-            bytes_max: Some(bytes_max),
+            max_bytes: Some(max_bytes),
             ..Reads::immediate()
         }
     }
@@ -134,13 +134,13 @@ impl Reads {
         end: Revision,
         request: &RangeRequest,
     ) -> Result<RangeResponse, ApplyError> {
-        let Some(bytes_max) = self.bytes_max else {
+        let Some(max_bytes) = self.max_bytes else {
             return range(view, request);
         };
-        if bytes_max > 0 && self.deferred.is_empty() {
+        if max_bytes > 0 && self.deferred.is_empty() {
             view.set_cancellation(
                 self.cancellation
-                    .get_or_insert_with(|| Cancellation::with_byte_limit(bytes_max)),
+                    .get_or_insert_with(|| Cancellation::with_byte_limit(max_bytes)),
             );
             match range(view, request) {
                 Err(ApplyError::Interrupted) => {}

@@ -208,7 +208,7 @@ mod tests {
     };
 
     #[test]
-    fn an_event_is_encoded_as_the_api_defines_it() {
+    fn event_encoding_matches_the_protobuf_message() {
         let row_key = |main, tombstone| RowKey {
             revision: Revision::new(main, 0),
             tombstone,

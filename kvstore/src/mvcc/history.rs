@@ -321,28 +321,28 @@ impl History {
         self.superseded_count(revision) > 0
     }
 
-    /// Removes up to `limit` of the changes that a compaction at `revision` discards. Calls `dropped` with each change's
-    /// revision and whether it is a tombstone. Returns `true` if the history is now empty, in which case the caller
-    /// must remove the key from the index.
+    /// Removes up to `limit` of the changes that a compaction at `revision` discards. Calls `on_removed` with each
+    /// change's revision and whether it is a tombstone. Returns `true` if the history is now empty, in which case the
+    /// caller must remove the key from the index.
     pub(crate) fn compact(
         &mut self,
         revision: i64,
         limit: usize,
-        mut dropped: impl FnMut(Revision, bool),
+        mut on_removed: impl FnMut(Revision, bool),
     ) -> bool {
         let count = self.superseded_count(revision).min(limit);
         if count == 0 {
             return false;
         }
         self.materialize_final_tombstone();
-        let mut dropped = |mark: Mark| dropped(mark.revision(), mark.is_tombstone());
+        let mut remove_mark = |mark: Mark| on_removed(mark.revision(), mark.is_tombstone());
         match &mut self.marks {
             Marks::One(mark) => {
-                dropped(*mark);
+                remove_mark(*mark);
                 return true;
             }
             Marks::Many(marks) => {
-                marks.drain(..count).for_each(dropped);
+                marks.drain(..count).for_each(remove_mark);
                 if marks.len() < marks.capacity() / SHRINK_DIVISOR {
                     marks.shrink_to_fit();
                 }
@@ -415,7 +415,7 @@ impl History {
 
 /// Returns a placeholder shape for a row that the test never reads.
 #[cfg(test)]
-pub(super) fn any_row(_: Generation) -> RowShape {
+pub(super) fn placeholder_shape(_: Generation) -> RowShape {
     RowShape::default()
 }
 

@@ -21,7 +21,7 @@ use super::{
     block::Block,
     history::{Generation, PutHead, RowShape},
     interval::KeyInterval,
-    names::NameRef,
+    packed_keys::KeyRef,
     response_pins::{ResponsePin, ResponsePins},
     revision::{Revision, RowKey},
     tree::Tree,
@@ -71,14 +71,14 @@ impl Index {
         self.tree.write().tree.put(key, at_rev, shape)
     }
 
-    /// Deletes every live key in `interval`, in key order. The first deletion is at revision `at_rev`, and each later one
-    /// takes the next sub revision. For each key, calls `deleted` with the revisions of the deletion and of the key's
-    /// last put. The lock is not held during that call.
+    /// Deletes every live key in `interval`, in key order. The first deletion is at revision `at_rev`, and each later
+    /// one takes the next sub revision. For each key, calls `on_deleted` with the revisions of the deletion and of the
+    /// key's last put. The lock is not held during that call.
     pub(crate) fn delete(
         &self,
         interval: KeyInterval<'_>,
         mut at_rev: Revision,
-        mut deleted: impl FnMut(&[u8], Revision, Revision),
+        mut on_deleted: impl FnMut(&[u8], Revision, Revision),
     ) {
         let (first, end) = interval.bounds();
         let mut resume_key: Option<Box<[u8]>> = None;
@@ -91,7 +91,7 @@ impl Index {
                 .tree
                 .delete((from, end), at_rev, &mut keys);
             for (key, put) in keys {
-                deleted(&key, at_rev, put);
+                on_deleted(&key, at_rev, put);
                 at_rev.sub += 1;
             }
             if resume_key.is_none() {
@@ -103,7 +103,7 @@ impl Index {
     /// Returns the revision of the key's current put as of revision `at_rev`, if the key exists then.
     pub(crate) fn lookup(&self, key: &[u8], at_rev: i64) -> Result<Option<Revision>, BelowFloor> {
         let found = self
-            .at_rev(at_rev)?
+            .read_lock_at(at_rev)?
             .tree
             .find(key, |block, position| block.at_rev(position, at_rev));
         Ok(found.flatten())
@@ -116,7 +116,7 @@ impl Index {
         &self,
         interval: KeyInterval<'_>,
         at_rev: i64,
-        mut visit: impl FnMut(NameRef<'_>, Revision) -> ControlFlow<()>,
+        mut visit: impl FnMut(KeyRef<'_>, Revision) -> ControlFlow<()>,
     ) -> Result<(), BelowFloor> {
         self.walk(interval, at_rev, |block, position| {
             match block.at_rev(position, at_rev) {
@@ -132,7 +132,7 @@ impl Index {
         &self,
         interval: KeyInterval<'_>,
         end: Revision,
-        mut visit: impl FnMut(NameRef<'_>, PutHead) -> ControlFlow<()>,
+        mut visit: impl FnMut(KeyRef<'_>, PutHead) -> ControlFlow<()>,
     ) -> Result<(), BelowFloor> {
         self.walk(interval, end.main - 1, |block, position| {
             match block.head_before(position, end) {
@@ -155,7 +155,7 @@ impl Index {
         let mut resume_key = None::<Box<[u8]>>;
         loop {
             let from = resume_key.as_deref().map_or(first, Bound::Included);
-            let step = self.at_rev(end.main - 1)?.tree.count((from, to), end);
+            let step = self.read_lock_at(end.main - 1)?.tree.count((from, to), end);
             advance(step.work)?;
             keys = keys + step.keys;
             resume_key = step.resume_key;
@@ -165,18 +165,18 @@ impl Index {
         }
     }
 
-    /// Returns whether a scan of `interval` would visit at most `keys` keys. Deleted keys count until they are
+    /// Returns whether a scan of `interval` would visit at most `max_keys` keys. Deleted keys count until they are
     /// compacted.
-    pub(crate) fn spans_at_most(&self, interval: KeyInterval<'_>, keys: usize) -> bool {
+    pub(crate) fn spans_at_most(&self, interval: KeyInterval<'_>, max_keys: usize) -> bool {
         let mut visited = 0;
         let result = self.walk(interval, i64::MAX, |_, _| {
             visited += 1;
-            match visited > keys {
+            match visited > max_keys {
                 true => ControlFlow::Break(()),
                 false => ControlFlow::Continue(()),
             }
         });
-        result.is_ok() && visited <= keys
+        result.is_ok() && visited <= max_keys
     }
 
     /// Returns whether any key exists at revision `at_rev`. A key deleted at exactly `at_rev` counts only if `include_deleted` is set,
@@ -209,7 +209,7 @@ impl Index {
         at_rev: i64,
         read: impl FnOnce(&Tree) -> T,
     ) -> Result<T, BelowFloor> {
-        Ok(read(&self.at_rev(at_rev)?.tree))
+        Ok(read(&self.read_lock_at(at_rev)?.tree))
     }
 
     fn walk(
@@ -222,14 +222,17 @@ impl Index {
         let mut resume_key: Option<Box<[u8]>> = None;
         loop {
             let from = resume_key.as_deref().map_or(first, Bound::Included);
-            resume_key = self.at_rev(at_rev)?.tree.visit((from, end), &mut visit);
+            resume_key = self
+                .read_lock_at(at_rev)?
+                .tree
+                .visit((from, end), &mut visit);
             if resume_key.is_none() {
                 return Ok(());
             }
         }
     }
 
-    fn at_rev(&self, at_rev: i64) -> Result<RwLockReadGuard<'_, IndexState>, BelowFloor> {
+    fn read_lock_at(&self, at_rev: i64) -> Result<RwLockReadGuard<'_, IndexState>, BelowFloor> {
         let state = self.tree.read();
         if at_rev < state.floor {
             return Err(BelowFloor);
@@ -290,11 +293,11 @@ impl Index {
         at_rev: i64,
         resume_key: Option<Box<[u8]>>,
         limit: usize,
-        dropped: &mut Vec<RowKey>,
+        dropped_rows: &mut Vec<RowKey>,
     ) -> Option<Box<[u8]>> {
         let mut state = self.tree.write();
         debug_assert!(state.floor >= at_rev);
-        state.tree.compact(at_rev, resume_key, limit, dropped)
+        state.tree.compact(at_rev, resume_key, limit, dropped_rows)
     }
 }
 
@@ -344,12 +347,12 @@ impl Drop for Pin {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mvcc::{history::any_row, tree::SCAN_KEYS};
+    use crate::mvcc::{history::placeholder_shape, tree::SCAN_KEYS};
 
     fn index_with_keys(keys: usize) -> Index {
         let index = Index::new(Tree::default());
         for n in 0..keys {
-            index.put(&key(n), Revision::new(2 + n as i64, 0), any_row);
+            index.put(&key(n), Revision::new(2 + n as i64, 0), placeholder_shape);
         }
         index
     }
@@ -422,12 +425,12 @@ mod tests {
     }
 
     fn compact_all(index: &Index, at_rev: i64, limit: usize) -> Vec<RowKey> {
-        let mut dropped = Vec::new();
+        let mut dropped_rows = Vec::new();
         let mut resume_key = None;
         loop {
-            resume_key = index.compact(at_rev, resume_key, limit, &mut dropped);
+            resume_key = index.compact(at_rev, resume_key, limit, &mut dropped_rows);
             if resume_key.is_none() {
-                return dropped;
+                return dropped_rows;
             }
         }
     }
@@ -438,7 +441,7 @@ mod tests {
         for limit in [1, 7, usize::MAX] {
             let index = index_with_keys(count);
             for n in 0..count {
-                index.put(&key(n), Revision::new(1000, n as u32), any_row);
+                index.put(&key(n), Revision::new(1000, n as u32), placeholder_shape);
             }
             index.delete(
                 KeyInterval::One(&key(3)),
@@ -446,10 +449,10 @@ mod tests {
                 |_, _, _| {},
             );
             assert!(index.raise_floor(1002));
-            let mut dropped = compact_all(&index, 1002, limit);
-            dropped.sort();
-            dropped.dedup();
-            assert_eq!(dropped.len(), count + 2, "limit {limit}");
+            let mut dropped_rows = compact_all(&index, 1002, limit);
+            dropped_rows.sort();
+            dropped_rows.dedup();
+            assert_eq!(dropped_rows.len(), count + 2, "limit {limit}");
             assert_eq!(index.len(), count - 1);
             assert_eq!(
                 index.lookup(&key(4), 1002),

@@ -21,7 +21,7 @@ enum End<'a> {
     /// The interval ends before this key (exclusive).
     Before(&'a [u8]),
     /// The interval is unbounded.
-    Never,
+    Unbounded,
 }
 
 impl End<'_> {
@@ -29,15 +29,15 @@ impl End<'_> {
         match self {
             End::After(last) => key <= *last,
             End::Before(end) => key < *end,
-            End::Never => true,
+            End::Unbounded => true,
         }
     }
 
     /// Returns whether this end is at or after `other`.
     fn covers(&self, other: &End<'_>) -> bool {
         match (self, other) {
-            (End::Never, _) => true,
-            (_, End::Never) => false,
+            (End::Unbounded, _) => true,
+            (_, End::Unbounded) => false,
             (End::After(a), End::After(b))
             | (End::Before(a), End::Before(b))
             | (End::After(a), End::Before(b)) => a >= b,
@@ -51,7 +51,7 @@ impl<'a> KeySet<'a> {
     pub fn add(&mut self, interval: KeyInterval<'a>) {
         let (start, end) = match interval {
             KeyInterval::One(key) => (key, End::After(key)),
-            KeyInterval::From(key) => (key, End::Never),
+            KeyInterval::From(key) => (key, End::Unbounded),
             KeyInterval::Between(key, end) => (key, End::Before(end)),
         };
         if end.is_after(start) {

@@ -116,12 +116,12 @@ impl ReadState {
     /// visited in backend order, so that each page is read only once.
     pub(super) fn for_each_put(
         &self,
-        mut wanted: Vec<(Revision, usize)>,
+        mut puts: Vec<(Revision, usize)>,
         visit: &mut VisitPut<'_>,
     ) -> Result<(), ApplyError> {
-        wanted.sort_unstable();
+        puts.sort_unstable();
         let (stored, pending) =
-            wanted.split_at(wanted.partition_point(|(revision, _)| revision.main <= self.flushed));
+            puts.split_at(puts.partition_point(|(revision, _)| revision.main <= self.flushed));
         if !stored.is_empty() {
             self.for_each_stored(stored, visit)?;
         }
@@ -143,30 +143,30 @@ impl ReadState {
 
     fn for_each_stored(
         &self,
-        wanted: &[(Revision, usize)],
+        puts: &[(Revision, usize)],
         visit: &mut VisitPut<'_>,
     ) -> Result<(), ApplyError> {
-        let keys: Vec<_> = wanted
+        let keys: Vec<_> = puts
             .iter()
             .map(|(revision, _)| revision.row_key())
             .collect();
         let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
         let mut next = 0;
         let mut outcome = Ok(());
-        let read = self.view.get_each(Bucket::Key, &keys, &mut |index, value| {
+        let read_result = self.view.get_each(Bucket::Key, &keys, &mut |index, value| {
             if index != next {
                 return ControlFlow::Break(());
             }
             next += 1;
-            outcome = visit(wanted[index].1, RowValue::Borrowed(value));
+            outcome = visit(puts[index].1, RowValue::Borrowed(value));
             match outcome {
                 Ok(()) => ControlFlow::Continue(()),
                 Err(_) => ControlFlow::Break(()),
             }
         });
-        read.map_err(|error| self.corruption.observe_error(error))?;
+        read_result.map_err(|error| self.corruption.observe_error(error))?;
         outcome?;
-        let Some((revision, _)) = wanted.get(next) else {
+        let Some((revision, _)) = puts.get(next) else {
             return Ok(());
         };
         // A row is missing. If that is because its key is corrupt, a scan reports the corruption.
@@ -313,7 +313,7 @@ impl ReadStates {
     }
 
     /// Publishes a view that holds every row up to main revision `flushed`.
-    pub(crate) fn flushed(&self, view: Arc<dyn View>, flushed: i64) {
+    pub(crate) fn publish_flushed(&self, view: Arc<dyn View>, flushed: i64) {
         let is_needed = |chunk: &&Arc<Chunk>| !chunk.is_covered(flushed);
         // If the apply thread adds a chunk concurrently, `rcu` runs the closure again.
         self.current.rcu(|current| ReadState {
@@ -435,7 +435,7 @@ mod tests {
         assert!(!is_buffered(&old, 1) && !is_buffered(&old, last + 1));
         // A revision within the second chunk covers only the first one.
         let flushed = 2 + CHUNK_ROWS as i64 + 5;
-        read_states.flushed(view(), flushed);
+        read_states.publish_flushed(view(), flushed);
         let new = read_states.load();
         assert!(!is_buffered(&new, 2));
         assert!((flushed + 1..=last).all(|main| is_buffered(&new, main)));
@@ -449,7 +449,7 @@ mod tests {
             "a reader of the old state keeps its rows"
         );
         // All rows are flushed. The chunk that is being filled stays.
-        read_states.flushed(view(), last);
+        read_states.publish_flushed(view(), last);
         appender.push(&read_states, row(last + 1, 0));
         let new = read_states.load();
         assert_eq!(new.unpacked_rows(i64::MAX).count(), 1);
@@ -465,7 +465,7 @@ mod tests {
             appender.push(&read_states, row(main, CHUNK_BYTES_MAX));
         }
         assert_eq!(read_states.load().chunks.len(), 4);
-        read_states.flushed(view(), 5);
+        read_states.publish_flushed(view(), 5);
         assert!(
             read_states.load().chunks.is_empty(),
             "full chunks leave at once"

@@ -20,7 +20,7 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(3 * 60);
 /// growing the database in the meantime.
 pub(super) const MAX_PIN_AGE: Duration = Duration::from_secs(10 * 60);
 
-/// How far the database may grow while a compaction waits for streamed responses: by half of the room that was left
+/// How far the database may grow while a compaction waits for streamed responses: by half of the space that was left
 /// below the quota when the wait began. The other half absorbs the writes that arrive until the compaction has freed
 /// space.
 ///
@@ -71,25 +71,25 @@ impl ResponsePins {
 
     /// Returns whether a compaction must wait for a response at one of these revisions.
     pub(super) fn pins_any(&self, revisions: Range<i64>, now: Instant) -> bool {
-        self.0.lock().iter().any(|(_, pinned)| {
-            revisions.contains(&pinned.revision)
-                && now < pinned.last_progress_at + IDLE_TIMEOUT
-                && now < pinned.started_at + MAX_PIN_AGE
+        self.0.lock().iter().any(|(_, pin_state)| {
+            revisions.contains(&pin_state.revision)
+                && now < pin_state.last_progress_at + IDLE_TIMEOUT
+                && now < pin_state.started_at + MAX_PIN_AGE
         })
     }
 
     /// Logs a warning for each response at these revisions. Call this when a compaction stops waiting for them.
     pub(super) fn log_aborted(&self, revisions: Range<i64>, now: Instant) {
-        for (_, pinned) in self
+        for (_, pin_state) in self
             .0
             .lock()
             .iter()
-            .filter(|(_, pinned)| revisions.contains(&pinned.revision))
+            .filter(|(_, pin_state)| revisions.contains(&pin_state.revision))
         {
             tracing::warn!(
-                remote = pinned.client.map(tracing::field::display),
-                revision = pinned.revision,
-                paused = ?now.saturating_duration_since(pinned.last_progress_at),
+                remote = pin_state.client.map(tracing::field::display),
+                revision = pin_state.revision,
+                paused = ?now.saturating_duration_since(pin_state.last_progress_at),
                 "aborting a range response that the client is reading too slowly, so that compaction can free space"
             );
         }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::{
     keyspace::{FIRST_REVISION, NEVER_COMPACTED, Restored},
-    names::common_len,
+    packed_keys::common_prefix_len,
     revision::{Revision, RowKey},
     row::{self, RowHead},
     tree::Tree,
@@ -44,10 +44,10 @@ type VisitRow<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), RestoreError> + 'a;
 
 /// Builds the index from the `key` bucket and attaches the keys to their leases.
 pub(crate) fn restore(view: &dyn View, leases: &mut Leases) -> Result<Restored, RestoreError> {
-    let (keys, ()) = index_rows(leases, |visit| {
+    let (indexed, ()) = index_rows(leases, |visit| {
         view.try_for_each_row(Bucket::Key, ALL_ROWS, visit)
     })?;
-    with_compactions(keys, view)
+    finish_restore(indexed, view)
 }
 
 /// Like [`restore`], but builds the index while the file is being validated, so that it is read only once.
@@ -55,14 +55,14 @@ pub(crate) fn restore_file(
     file: UncheckedDatabase,
     leases: &mut Leases,
 ) -> Result<(Restored, BoltBackend), RestoreError> {
-    let (keys, backend) = index_rows(leases, |visit| BoltBackend::check(file, visit))?;
-    Ok((with_compactions(keys, &*backend.view()?)?, backend))
+    let (indexed, backend) = index_rows(leases, |visit| BoltBackend::check(file, visit))?;
+    Ok((finish_restore(indexed, &*backend.view()?)?, backend))
 }
 
 /// The index of the `key` bucket, and the main revision of its last row.
 struct IndexedRows {
     tree: Tree,
-    last: i64,
+    last_revision: i64,
 }
 
 /// Indexes the rows that `read` passes to its argument.
@@ -80,17 +80,25 @@ fn index_rows<T>(
         let outcome = read_rows(read, &runs_tx);
         drop(runs_tx);
         let tree = indexer.join().unwrap_or_else(|panic| resume_unwind(panic));
-        outcome.map(|(last, output)| (IndexedRows { tree, last }, output))
+        outcome.map(|(last_revision, output)| {
+            (
+                IndexedRows {
+                    tree,
+                    last_revision,
+                },
+                output,
+            )
+        })
     })
 }
 
-fn with_compactions(keys: IndexedRows, view: &dyn View) -> Result<Restored, RestoreError> {
+fn finish_restore(indexed: IndexedRows, view: &dyn View) -> Result<Restored, RestoreError> {
     let compacted = compacted_revision(view)?.unwrap_or(NEVER_COMPACTED);
     let finished = read_compact_revision(view, FINISHED_COMPACT)?;
     Ok(Restored {
-        tree: keys.tree,
+        tree: indexed.tree,
         // Compaction may have removed all rows of the newest revisions, but the current revision must not go backwards.
-        current: keys.last.max(compacted),
+        current: indexed.last_revision.max(compacted),
         compacted,
         finished_compaction: finished.unwrap_or(NEVER_COMPACTED),
     })
@@ -102,12 +110,12 @@ fn read_rows<T>(
     runs: &SyncSender<Run>,
 ) -> Result<(i64, T), RestoreError> {
     let mut run = Run::default();
-    let mut last = FIRST_REVISION;
+    let mut last_revision = FIRST_REVISION;
     let output = read(&mut |key, value| {
         let (Some(row_key), Some(row)) = (RowKey::parse(key), RowHead::parse(value)) else {
             return Err(corrupt_row_error(key));
         };
-        last = last.max(row_key.revision.main);
+        last_revision = last_revision.max(row_key.revision.main);
         run.push(row_key, &row);
         if run.is_full() {
             // Fails only if the indexing thread panicked; `join` reports that.
@@ -116,7 +124,7 @@ fn read_rows<T>(
         Ok(())
     })?;
     let _ = runs.send(run);
-    Ok((last, output))
+    Ok((last_revision, output))
 }
 
 fn index_runs(runs: Receiver<Run>, leases: &mut Leases) -> Tree {
@@ -151,7 +159,7 @@ struct RunRow {
 impl Run {
     pub(super) fn push(&mut self, row_key: RowKey, row: &RowHead<'_>) {
         self.shared_prefix_len = match self.rows.first() {
-            Some(first) => common_len(&self.key(first)[..self.shared_prefix_len], row.key),
+            Some(first) => common_prefix_len(&self.key(first)[..self.shared_prefix_len], row.key),
             None => row.key.len(),
         };
         self.rows.push(RunRow {

@@ -127,7 +127,7 @@ pub(crate) fn extract_value(row: &[u8]) -> &[u8] {
 }
 
 /// Returns the size of a put as etcd's metrics count it.
-pub(crate) fn put_bytes(key: &[u8], value: &[u8]) -> usize {
+pub(crate) fn put_size(key: &[u8], value: &[u8]) -> usize {
     field_len(key.len()) + field_len(value.len())
 }
 

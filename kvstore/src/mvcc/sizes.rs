@@ -12,8 +12,8 @@ use crate::{
 
 /// Maximum number of versions that are summed while the lock is held, which takes about 10 µs.
 const STEP_VERSIONS: usize = 4096;
-/// A step ends once it has copied this many bytes of key names.
-const STEP_NAME_BYTES: usize = 64 << 10;
+/// A step ends once it has copied this many bytes of keys.
+const STEP_KEY_BYTES: usize = 64 << 10;
 
 /// Visits each key under `prefix` that has a stored version at or before revision `at_rev`, in key order. The caller must
 /// have pinned `at_rev`.
@@ -24,37 +24,37 @@ pub(crate) fn for_each_key(
     cancellation: &Cancellation,
     mut visit: impl FnMut(&[u8], Sizes),
 ) -> Result<(), ApplyError> {
-    let mut names = Vec::new();
+    let mut key_buffer = Vec::new();
     let mut sums = Vec::new();
     let mut resume_key = Some(Box::from(prefix));
     while let Some(from) = resume_key {
         let mut budget = STEP_VERSIONS;
         let mut stopped_key = None;
-        names.clear();
+        key_buffer.clear();
         resume_key = index.with_tree(at_rev, |tree| {
             tree.visit(
                 (Bound::Included(&from), Bound::Unbounded),
                 &mut |block, position| {
-                    let name = block.names.get(position);
-                    let start = names.len();
-                    if budget == 0 || start >= STEP_NAME_BYTES {
-                        stopped_key = Some(name.to_vec().into());
+                    let key = block.names.get(position);
+                    let start = key_buffer.len();
+                    if budget == 0 || start >= STEP_KEY_BYTES {
+                        stopped_key = Some(key.to_vec().into());
                         return ControlFlow::Break(());
                     }
-                    for part in name.parts() {
-                        names.extend_from_slice(part);
+                    for part in key.parts() {
+                        key_buffer.extend_from_slice(part);
                     }
-                    let mut sum = KeySum::new(names.len() - start);
+                    let mut sum = KeySum::new(key_buffer.len() - start);
                     sum.advance(&block.history(position), at_rev, &mut budget);
-                    sums.push((start..names.len(), sum));
+                    sums.push((start..key_buffer.len(), sum));
                     ControlFlow::Continue(())
                 },
             )
         })?;
         resume_key = stopped_key.or(resume_key);
         cancellation.advance(sums.len() * KEY_BYTES + STEP_VERSIONS - budget)?;
-        for (name, mut sum) in sums.drain(..) {
-            let key = &names[name];
+        for (key_range, mut sum) in sums.drain(..) {
+            let key = &key_buffer[key_range];
             if !key.starts_with(prefix) {
                 return Ok(());
             }

@@ -123,12 +123,12 @@ impl StreamedResponse {
 
     /// Returns the memory in bytes that the response retains between chunks.
     pub fn bytes_held(&self) -> usize {
-        let held = self.parts.iter().map(|part| match part {
+        let part_sizes = self.parts.iter().map(|part| match part {
             Part::Encoded(bytes) => bytes.len(),
             Part::Scanned(..) => size_of::<Cursor>(),
             Part::Listed(_, rows, _) => rows.capacity() * size_of::<RowRef>(),
         });
-        held.sum::<usize>() + self.parts.capacity() * size_of::<Part>()
+        part_sizes.sum::<usize>() + self.parts.capacity() * size_of::<Part>()
     }
 
     /// Returns two counts for logging. The first is the number of records in the response, or the number of results for
@@ -170,17 +170,17 @@ impl StreamedResponse {
         if self.bytes_left <= bytes as u64 {
             out.reserve_exact(self.bytes_left as usize);
         }
-        let located = self.pin.with_view(&Cancellation::default(), |view| {
+        let located_rows = self.pin.with_view(&Cancellation::default(), |view| {
             let mut budget = bytes;
             while budget > 0
                 && let Some(part) = self.parts.front_mut()
             {
-                let (work, located) = part.read(view, budget, out)?;
+                let (work, located_rows) = part.read(view, budget, out)?;
                 budget = budget.saturating_sub(work);
                 if part.is_done() {
                     self.parts.pop_front();
                 }
-                match located {
+                match located_rows {
                     Some(rows) if defer_copy => return Ok(Some(rows)),
                     Some(rows) => rows.copy_to(out)?,
                     None => {}
@@ -191,13 +191,15 @@ impl StreamedResponse {
             }
             Ok(None)
         })?;
-        let rows = located.iter().flat_map(|located| &located.rows);
+        let rows = located_rows
+            .iter()
+            .flat_map(|located_rows| &located_rows.rows);
         let end = out.len() + rows.map(|row| field_len(row.len())).sum::<usize>();
         let remaining = self.bytes_left.checked_sub((end - start_len) as u64);
         let remaining = remaining.filter(|remaining| (*remaining == 0) == self.parts.is_empty());
         let length_mismatch = || ApplyError::Backend("an answer differs from its length".into());
         self.bytes_left = remaining.ok_or_else(length_mismatch)?;
-        Ok(located)
+        Ok(located_rows)
     }
 }
 
@@ -224,15 +226,15 @@ impl Part {
                         batch
                             .records
                             .iter()
-                            .map(|found| batch.encoded_len(found))
+                            .map(|record| batch.encoded_len(record))
                             .sum(),
                     );
-                    for found in &batch.records {
-                        batch.write_head(*field, found, out);
+                    for record in &batch.records {
+                        batch.write_head(*field, record, out);
                     }
                     return Ok((batch.work, None));
                 }
-                let rows: Vec<RowRef> = batch.records.iter().map(|found| found.row).collect();
+                let rows: Vec<RowRef> = batch.records.iter().map(|record| record.row).collect();
                 (*field, rows, batch.use_row_cache, batch.work)
             }
             Part::Listed(field, rows, use_row_cache) => {

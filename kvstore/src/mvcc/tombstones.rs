@@ -3,10 +3,10 @@
 //! An ordinary row takes about 400 bytes on its way through the write buffer and a commit. A tombstone is fully
 //! described by its key and its position in the transaction, so its row can be built whenever it is needed.
 //!
-//! Invariant: [`Tombstones::rows`] yields exactly the rows that [`Row::is_tombstone`] builds for the pushed keys.
+//! Invariant: [`Tombstones::rows`] yields exactly the rows that [`Row::tombstone`] builds for the pushed keys.
 
 use super::{
-    names::common_len,
+    packed_keys::common_prefix_len,
     revision::{ROW_KEY_LEN, Revision, RowKey},
     row::Row,
 };
@@ -44,7 +44,7 @@ impl Tombstones {
     /// Appends the deletion of `key` at revision `revision`, which must directly follow the previous one.
     pub(crate) fn push(&mut self, revision: Revision, key: &[u8]) {
         assert_eq!(revision, self.revision(self.len()));
-        let shared = common_len(&self.last_key, key);
+        let shared = common_prefix_len(&self.last_key, key);
         let suffix = &key[shared..];
         // The lengths fit, because the backend rejects rows larger than 512 MiB.
         self.lengths.push((shared as u32, suffix.len() as u32));
@@ -113,7 +113,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_keys_expand_to_ordinary_rows(keys in vec(vec(0u8..2, 1..12), 0..40), first in 0u32..5000) {
+        fn packed_tombstones_expand_to_ordinary_tombstone_rows(keys in vec(vec(0u8..2, 1..12), 0..40), first in 0u32..5000) {
             let mut run = Tombstones::new(Revision::new(9, first));
             let mut expected = Batch::default();
             for (key, sub) in keys.iter().zip(first..) {

@@ -297,15 +297,15 @@ impl Tree {
         revision: i64,
         resume_key: Option<Box<[u8]>>,
         limit: usize,
-        dropped: &mut Vec<RowKey>,
+        dropped_rows: &mut Vec<RowKey>,
     ) -> Option<Box<[u8]>> {
-        let end = dropped.len().saturating_add(limit);
+        let end = dropped_rows.len().saturating_add(limit);
         let resume_key = resume_key.unwrap_or_default();
         let mut block_pos = self.locate_block(&resume_key);
         let mut visited = 0;
         loop {
             let block = self.block_mut(block_pos);
-            if visited > 0 && (visited + block.len() > SCAN_KEYS || dropped.len() == end) {
+            if visited > 0 && (visited + block.len() > SCAN_KEYS || dropped_rows.len() == end) {
                 return Some(self.first_key(block_pos));
             }
             // An empty block counts as one key, so that the loop is bounded.
@@ -315,7 +315,7 @@ impl Tree {
                 .names
                 .search(&resume_key)
                 .unwrap_or_else(|key_index| key_index);
-            let stopped_key = block.compact(from, revision, end - dropped.len(), dropped);
+            let stopped_key = block.compact(from, revision, end - dropped_rows.len(), dropped_rows);
             if stopped_key.is_some() {
                 return stopped_key;
             }

@@ -13,7 +13,7 @@ use super::{
     index::{BelowFloor, Index, NO_FLOOR, Pin},
     interval::KeyInterval,
     keyspace::Keyspace,
-    names::NameRef,
+    packed_keys::KeyRef,
     pending::{ReadState, RowValue, VisitPut, missing_row_error},
     revision::Revision,
     row::RowHead,
@@ -275,9 +275,9 @@ impl<'k> ReadView<'k> {
         let mut key = Vec::new();
         let mut counter = self.counter(usize::MAX);
         let end = Revision::after(self.current);
-        self.index().scan_heads(interval, end, |name, head| {
+        self.index().scan_heads(interval, end, |key_ref, head| {
             key.clear();
-            (name.parts().iter()).for_each(|part| key.extend_from_slice(part));
+            (key_ref.parts().iter()).for_each(|part| key.extend_from_slice(part));
             visit(&key, head.shape.bytes.into());
             counter.next()
         })?;
@@ -305,7 +305,7 @@ impl<'k> ReadView<'k> {
         let mut heads = Vec::new();
         let mut counter = self.counter(limit);
         let mut incomplete = Vec::new();
-        let mut names = KeyBuffer::default();
+        let mut key_buffer = KeyBuffer::default();
         let end = Revision::after(at_rev);
         self.index().scan_heads(interval, end, |key, head| {
             if counter.count < limit {
@@ -314,7 +314,7 @@ impl<'k> ReadView<'k> {
                 }
                 let Generation { create, version } = head.generation.unwrap_or_default();
                 heads.push(KeyValue {
-                    key: names.add(key),
+                    key: key_buffer.add(key),
                     create_revision: create,
                     mod_revision: head.revision.main,
                     version,
@@ -380,9 +380,9 @@ impl<'k> ReadView<'k> {
         if !use_cache {
             return self.read_state.for_each_put(missing, &mut visit);
         }
-        let wanted = missing.iter().map(|(revision, _)| *revision).zip(0..);
+        let puts = missing.iter().map(|(revision, _)| *revision).zip(0..);
         self.read_state
-            .for_each_put(wanted.collect(), &mut |missing_index, row| {
+            .for_each_put(puts.collect(), &mut |missing_index, row| {
                 let (revision, index) = missing[missing_index];
                 let row = row.to_bytes();
                 self.keyspace.cache.insert(revision, row.clone());
@@ -451,7 +451,7 @@ impl KeyBuffer {
     const BYTES_MIN: usize = 256;
     const BYTES_MAX: usize = 64 << 10;
 
-    fn add(&mut self, key: NameRef<'_>) -> Bytes {
+    fn add(&mut self, key: KeyRef<'_>) -> Bytes {
         let parts = key.parts();
         let len = parts[0].len() + parts[1].len();
         if self.buffer.capacity() < len {

@@ -108,7 +108,7 @@ impl WriteTxn<'_> {
         };
         let (generation, replaced) = self.keyspace.index.put(key, row_key.revision, shape);
         self.changes.puts += 1;
-        self.changes.put_bytes += row::put_bytes(key, value) as u64;
+        self.changes.put_bytes += row::put_size(key, value) as u64;
         self.attach(key, lease, generation.version > 1);
         self.append_row(row_key, Row::put(row_key, &put(generation)), replaced);
     }

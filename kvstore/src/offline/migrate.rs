@@ -10,16 +10,17 @@ use crate::{
     version::{UNVERSIONED_STORAGE, Version},
 };
 
-/// Changes a database's storage version. `decide` receives the current version and returns the new one. The file stays
-/// locked throughout. Returns the previous version.
+/// Changes a database's storage version. `choose_version` receives the current version and returns the new one. The
+/// file stays locked throughout. Returns the previous version.
 ///
 /// etcd: storage/schema/schema.go, `UnsafeDetectSchemaVersion` and `UnsafeMigrate`.
 ///
 /// # Errors
-/// Fails if the file is not a valid database or `decide` returns an error. The file is left unchanged in both cases.
+/// Fails if the file is not a valid database or `choose_version` returns an error. The file is left unchanged in both
+/// cases.
 pub fn migrate<E: From<OfflineError>>(
     path: &Path,
-    decide: impl FnOnce(Version) -> Result<Version, E>,
+    choose_version: impl FnOnce(Version) -> Result<Version, E>,
 ) -> Result<Version, E> {
     let backend = BoltBackend::open_existing(path, CACHE_BYTES).map_err(backend_error(path))?;
     let view = backend.view().map_err(backend_error(path))?;
@@ -39,7 +40,7 @@ pub fn migrate<E: From<OfflineError>>(
         None => return Err(unknown_version("missing term information").into()),
     };
     drop(view);
-    let target = decide(current)?;
+    let target = choose_version(current)?;
     if target != current {
         let mut batch = Batch::default();
         write_storage_version(storage_version_row(Some(target)), &mut batch);

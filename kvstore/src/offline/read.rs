@@ -45,9 +45,9 @@ pub struct ListedKey {
     /// The key.
     pub key: Box<[u8]>,
     /// The revision that created it.
-    pub created: i64,
+    pub create_revision: i64,
     /// The change that wrote its value.
-    pub written: Revision,
+    pub mod_revision: Revision,
 }
 
 impl SnapshotReader {
@@ -94,10 +94,10 @@ impl SnapshotReader {
             Ok::<_, BackendError>(())
         });
         scan_result.map_err(backend_error(&self.path))?;
-        let to_listed_key = |(key, (created, written))| ListedKey {
+        let to_listed_key = |(key, (create_revision, mod_revision))| ListedKey {
             key,
-            created,
-            written,
+            create_revision,
+            mod_revision,
         };
         Ok(live_keys.into_iter().map(to_listed_key).collect())
     }
@@ -109,7 +109,7 @@ impl SnapshotReader {
         mut visit: impl FnMut(i64, Option<&KeyValue>),
     ) -> Result<(), OfflineError> {
         let view: &dyn View = &self.view;
-        let mut undecodable = None;
+        let mut decode_error = None;
         let scan_result = view.try_for_each_row(Bucket::Key, ALL_ROWS, |row_key, row| {
             if let (Some(parsed_key), Some(head)) = (RowKey::parse(row_key), RowHead::parse(row))
                 && head.key == key
@@ -119,18 +119,18 @@ impl SnapshotReader {
                         parsed_key.revision.main,
                         (!parsed_key.tombstone).then_some(&record),
                     ),
-                    Err(_) => undecodable = Some(self.corrupt_row_error(Bucket::Key, row_key)),
+                    Err(_) => decode_error = Some(self.corrupt_row_error(Bucket::Key, row_key)),
                 }
             }
             Ok::<_, BackendError>(())
         });
         scan_result.map_err(backend_error(&self.path))?;
-        undecodable.map_or(Ok(()), Err)
+        decode_error.map_or(Ok(()), Err)
     }
 
     /// Reads the full record for a key returned by [`keys`](Self::keys).
     pub fn record(&self, key: &ListedKey) -> Result<KeyValue, OfflineError> {
-        let row_key = key.written.row_key();
+        let row_key = key.mod_revision.row_key();
         let record = self.row(Bucket::Key, &row_key)?;
         record.ok_or_else(|| self.corrupt_row_error(Bucket::Key, &row_key))
     }
@@ -166,12 +166,12 @@ fn verify_checksum(path: &Path) -> Result<(), OfflineError> {
     if !has_checksum(file.metadata().map_err(io_error("read", path))?.len()) {
         return Ok(());
     }
-    let mut sum = RunningChecksum::default();
+    let mut checksum = RunningChecksum::default();
     let mut buffer = vec![0; READ_BYTES];
     loop {
         match retry_on_eintr(|| file.read(&mut buffer)).map_err(io_error("read", path))? {
-            0 => return sum.check(),
-            read => sum.add(&buffer[..read]),
+            0 => return checksum.check(),
+            len => checksum.add(&buffer[..len]),
         }
     }
 }

@@ -57,7 +57,7 @@ pub fn restore(
     metadata: SnapshotMetadata,
     options: RestoreOptions,
 ) -> Result<Snapshot, OfflineError> {
-    copy(from, to, options.skip_hash_check)?;
+    copy_database(from, to, options.skip_hash_check)?;
     let backend = BoltBackend::open_existing(to, CACHE_BYTES).map_err(backend_error(from))?;
     let view = backend.view().map_err(backend_error(from))?;
     check_rows(&*view).map_err(corrupt_error(from))?;
@@ -82,7 +82,7 @@ pub fn restore(
 }
 
 /// Copies the database without the checksum at its end.
-fn copy(from: &Path, to: &Path, skip_hash_check: bool) -> Result<(), OfflineError> {
+fn copy_database(from: &Path, to: &Path, skip_hash_check: bool) -> Result<(), OfflineError> {
     let mut source = File::open(from).map_err(io_error("open", from))?;
     let length = source.metadata().map_err(io_error("read", from))?.len();
     let is_checksummed = has_checksum(length);
@@ -90,21 +90,21 @@ fn copy(from: &Path, to: &Path, skip_hash_check: bool) -> Result<(), OfflineErro
         return Err(OfflineError::Unsigned(length));
     }
     let mut target = create_private(to).map_err(io_error("create", to))?;
-    let mut sum = RunningChecksum::default();
+    let mut checksum = RunningChecksum::default();
     let mut buffer = vec![0; COPY_BYTES];
     loop {
-        let read = retry_on_eintr(|| source.read(&mut buffer)).map_err(io_error("read", from))?;
-        if read == 0 {
+        let len = retry_on_eintr(|| source.read(&mut buffer)).map_err(io_error("read", from))?;
+        if len == 0 {
             break;
         }
         if !skip_hash_check {
-            sum.add(&buffer[..read]);
+            checksum.add(&buffer[..len]);
         }
-        let written = target.write_all(&buffer[..read]);
-        written.map_err(io_error("write", to))?;
+        let write_result = target.write_all(&buffer[..len]);
+        write_result.map_err(io_error("write", to))?;
     }
     if !skip_hash_check {
-        sum.check()?;
+        checksum.check()?;
     }
     if is_checksummed {
         let database_len = length - CHECKSUM_BYTES as u64;
@@ -128,8 +128,8 @@ fn replace_members(
 }
 
 fn bump(latest: i64, bump: u64, batch: &mut Batch) -> Result<(), OfflineError> {
-    let bumped = latest.checked_add_unsigned(bump);
-    let main = bumped.ok_or(OfflineError::Revision { latest, bump })?;
+    let bumped_revision = latest.checked_add_unsigned(bump);
+    let main = bumped_revision.ok_or(OfflineError::Revision { latest, bump })?;
     batch.put(Bucket::Key, Revision::new(main, 0).row_key().to_vec(), "");
     batch.put(Bucket::Meta, SCHEDULED_COMPACT, compact_row(main));
     Ok(())

@@ -42,8 +42,8 @@ impl SnapshotFile {
 
     /// Appends the next bytes of the snapshot.
     pub fn write(&mut self, chunk: &[u8]) -> Result<(), OfflineError> {
-        let written = self.file.write_all(chunk);
-        written.map_err(io_error("write", &self.temp_path))?;
+        let write_result = self.file.write_all(chunk);
+        write_result.map_err(io_error("write", &self.temp_path))?;
         self.checksum.add(chunk);
         self.bytes += chunk.len() as u64;
         Ok(())
@@ -55,8 +55,8 @@ impl SnapshotFile {
             return Err(OfflineError::Unsigned(self.bytes));
         }
         self.checksum.check()?;
-        let synced = self.file.sync_all();
-        synced.map_err(io_error("sync", &self.temp_path))?;
+        let sync_result = self.file.sync_all();
+        sync_result.map_err(io_error("sync", &self.temp_path))?;
         fs::rename(&self.temp_path, &self.path)
             .map_err(io_error("rename a file to", &self.path))?;
         sync_parent(&self.path).map_err(io_error("sync the directory of", &self.path))?;
@@ -79,7 +79,7 @@ pub(super) fn has_checksum(bytes: u64) -> bool {
 
 /// Incrementally computes the SHA-256 of a stream, excluding its last 32 bytes, which hold the expected checksum.
 pub(super) struct RunningChecksum {
-    sum: Sha256,
+    hasher: Sha256,
     /// The last bytes added, at most [`CHECKSUM_BYTES`].
     tail: Vec<u8>,
 }
@@ -88,9 +88,9 @@ impl Default for RunningChecksum {
     fn default() -> RunningChecksum {
         RunningChecksum {
             #[cfg(feature = "ring")]
-            sum: Sha256::new(&SHA256),
+            hasher: Sha256::new(&SHA256),
             #[cfg(not(feature = "ring"))]
-            sum: Sha256::new(),
+            hasher: Sha256::new(),
             tail: Vec::new(),
         }
     }
@@ -99,17 +99,17 @@ impl Default for RunningChecksum {
 impl RunningChecksum {
     pub(super) fn add(&mut self, chunk: &[u8]) {
         let (body, new_tail) = chunk.split_at(chunk.len().saturating_sub(CHECKSUM_BYTES));
-        let retained = CHECKSUM_BYTES - new_tail.len();
-        let hashable = self.tail.len().saturating_sub(retained);
-        self.sum.update(&self.tail[..hashable]);
-        self.sum.update(body);
-        self.tail.drain(..hashable);
+        let retained_len = CHECKSUM_BYTES - new_tail.len();
+        let hashable_len = self.tail.len().saturating_sub(retained_len);
+        self.hasher.update(&self.tail[..hashable_len]);
+        self.hasher.update(body);
+        self.tail.drain(..hashable_len);
         self.tail.extend_from_slice(new_tail);
     }
 
     pub(super) fn check(&self) -> Result<(), OfflineError> {
         #[cfg(feature = "ring")]
-        let found = self.sum.clone().finish().as_ref().to_vec();
+        let found = self.hasher.clone().finish().as_ref().to_vec();
         #[cfg(not(feature = "ring"))]
         let found = self.sum.clone().finalize();
         if found[..] == self.tail[..] {
@@ -140,13 +140,13 @@ mod tests {
         #[test]
         fn the_checksum_is_independent_of_chunk_boundaries(
             body in proptest::collection::vec(any::<u8>(), 0..300),
-            cuts in proptest::collection::vec(0..100usize, 0..12),
+            chunk_lens in proptest::collection::vec(0..100usize, 0..12),
         ) {
             let file = with_checksum(&body);
             let mut checksum = RunningChecksum::default();
             let mut rest = &file[..];
-            for cut in cuts {
-                let (chunk, after) = rest.split_at(cut.min(rest.len()));
+            for chunk_len in chunk_lens {
+                let (chunk, after) = rest.split_at(chunk_len.min(rest.len()));
                 checksum.add(chunk);
                 rest = after;
             }
@@ -161,9 +161,9 @@ mod tests {
         let path = dir.path().join("backup.db");
         fs::write(&path, "the last backup").unwrap();
         let intact = with_checksum(&[7; 1024]);
-        let mut flipped = intact.clone();
-        flipped[100] ^= 1;
-        for invalid in [&intact[..1000], &flipped] {
+        let mut corrupt = intact.clone();
+        corrupt[100] ^= 1;
+        for invalid in [&intact[..1000], &corrupt] {
             let mut file = SnapshotFile::create(&path).unwrap();
             file.write(invalid).unwrap();
             file.finish().unwrap_err();

@@ -119,7 +119,7 @@ fn is_auth_change_missing(reader: &Reader, entry: &DecodedEntry) -> bool {
             // These two requests always write their row, so compare the contents instead.
             Request::AuthRoleGrantPermission(grant) => (auth.role(&grant.name))
                 .zip(grant.perm.as_ref())
-                .is_some_and(|(role, granted)| !role.key_permission.contains(granted)),
+                .is_some_and(|(role, permission)| !role.key_permission.contains(permission)),
             Request::AuthUserChangePassword(change) => {
                 let [current, replayed] = [&*auth, &reapplied].map(|auth| auth.user(&change.name));
                 !change.hashed_password.is_empty()
@@ -150,19 +150,21 @@ impl<'h> History<'h> {
     /// Walks backwards through the entries. Returns whether one of them wrote the last revision.
     fn walk_backwards(&self) -> Result<bool, Mismatch> {
         let mut span = Some((self.last_revision, self.last_revision));
-        let mut compacted: Option<CompactedAudit<'_>> = None;
+        let mut compacted_audit: Option<CompactedAudit<'_>> = None;
         let compaction = self.log.last_compaction_at(self.floor);
         for entry in self.log.applied().iter().rev() {
             // Only entries before the compaction request can have written the compacted revisions.
             if span.is_some_and(|(low, _)| low == self.floor) && Some(entry.index) < compaction {
-                compacted.get_or_insert_with(|| CompactedAudit::new(self));
+                compacted_audit.get_or_insert_with(|| CompactedAudit::new(self));
             }
             let revision = span.map_or(self.floor, |(_, high)| high);
-            if let Some(after) = span {
-                span = self.span_before(entry, after)?;
+            if let Some(span_after) = span {
+                span = self.span_before(entry, span_after)?;
             }
-            let is_consistent = match &mut compacted {
-                Some(compacted) => compacted.audit_entry(entry, span.is_none())? || span.is_some(),
+            let is_consistent = match &mut compacted_audit {
+                Some(compacted_audit) => {
+                    compacted_audit.audit_entry(entry, span.is_none())? || span.is_some()
+                }
                 None => span.is_some(),
             };
             if !is_consistent && entry.verdict == Verdict::Unknown && revision == self.last_revision
@@ -172,7 +174,7 @@ impl<'h> History<'h> {
                 return Err(Mismatch::Keys(entry.index, revision));
             }
         }
-        self.check_rows(compacted.as_ref())?;
+        self.check_rows(compacted_audit.as_ref())?;
         Ok(span.is_none_or(|(_, high)| high < self.last_revision))
     }
 
@@ -276,12 +278,12 @@ impl<'h> History<'h> {
             return Ok(false);
         }
         let rows = self.rows_at(revision)?;
-        let (deleted, put): (Vec<_>, Vec<_>) =
+        let (tombstones, puts): (Vec<_>, Vec<_>) =
             rows.iter().partition(|(row_key, _)| row_key.tombstone);
-        let mut put = put.into_iter();
+        let mut puts = puts.into_iter();
         for change in &changes {
-            let is_done = match change {
-                Change::Put(request) => put
+            let is_applied = match change {
+                Change::Put(request) => puts
                     .next()
                     .is_some_and(|(_, row)| row_matches_put(request, row)),
                 Change::Delete(keys) => {
@@ -289,14 +291,16 @@ impl<'h> History<'h> {
                         .all(|live| live.main == revision)
                 }
             };
-            if !is_done {
+            if !is_applied {
                 return Ok(false);
             }
         }
         let is_deleted_by_entry = |key: &Bytes| changes.iter().any(|change| change.deletes(key));
         Ok(!rows.is_empty()
-            && put.next().is_none()
-            && deleted.iter().all(|(_, row)| is_deleted_by_entry(&row.key)))
+            && puts.next().is_none()
+            && tombstones
+                .iter()
+                .all(|(_, row)| is_deleted_by_entry(&row.key)))
     }
 
     /// Returns the mod revisions of the first `limit` keys in `keys` that exist at `revision`.
@@ -323,13 +327,15 @@ impl<'h> History<'h> {
     }
 
     /// Looks for rows that a compaction or lease revocation should have removed, or that no entry wrote.
-    fn check_rows(&self, compacted: Option<&CompactedAudit<'_>>) -> Result<(), Mismatch> {
-        let finished = self.rows.get(Bucket::Meta, FINISHED_COMPACT.as_bytes());
-        let finished = finished.map_err(ApplyError::from)?;
-        let finished = finished.and_then(|row| RowKey::parse(&row));
-        let is_finished = finished.is_some_and(|row_key| row_key.revision.main == self.floor);
-        let revoked = self.log.last_lease_changes().filter(|(.., exists)| !exists);
-        let revoked: BTreeSet<(i64, u64)> = revoked.map(|(id, index, _)| (id, index)).collect();
+    fn check_rows(&self, compacted_audit: Option<&CompactedAudit<'_>>) -> Result<(), Mismatch> {
+        let finished_compaction = self.rows.get(Bucket::Meta, FINISHED_COMPACT.as_bytes());
+        let finished_compaction = finished_compaction.map_err(ApplyError::from)?;
+        let finished_compaction = finished_compaction.and_then(|row| RowKey::parse(&row));
+        let is_finished =
+            finished_compaction.is_some_and(|row_key| row_key.revision.main == self.floor);
+        let revoked_leases = self.log.last_lease_changes().filter(|(.., exists)| !exists);
+        let revoked_leases: BTreeSet<(i64, u64)> =
+            revoked_leases.map(|(id, index, _)| (id, index)).collect();
         let mut mismatch = None;
         self.rows
             .try_for_each_row(Bucket::Key, ALL_ROWS, |key, value| {
@@ -347,13 +353,15 @@ impl<'h> History<'h> {
                 if is_finished && revision.main < self.floor && !is_live(self.floor)? {
                     mismatch = Some(Mismatch::Uncompacted(revision.main));
                 }
-                if compacted.is_some_and(|older| older.is_unexplained(row.key, revision.main))
-                    && is_live(self.floor)?
+                if compacted_audit.is_some_and(|compacted_audit| {
+                    compacted_audit.is_unexplained(row.key, revision.main)
+                }) && is_live(self.floor)?
                 {
                     mismatch = Some(Mismatch::Unwritten(revision.main));
                 }
-                if let Some((id, index)) =
-                    revoked.range((row.lease, 0)..=(row.lease, u64::MAX)).next()
+                if let Some((id, index)) = revoked_leases
+                    .range((row.lease, 0)..=(row.lease, u64::MAX))
+                    .next()
                     && is_live(self.last_revision)?
                 {
                     mismatch = Some(Mismatch::Lease(*index, *id));

@@ -39,13 +39,13 @@ pub struct Rebuilt {
 }
 
 impl Rebuilt {
-    /// Opens the commit that `survey` describes, or an empty store if `survey` is `None`. If the survey found flaws, the
-    /// readable rows are copied into a new database.
+    /// Opens the commit that `inspection` describes, or an empty store if `inspection` is `None`. If the inspection
+    /// found defects, the readable rows are copied into a new database.
     ///
     /// `scratch` is the path for a temporary file, which must not exist and is unlinked immediately. Without it,
     /// changes are kept in memory. `progress` is called with the length of each copied row.
     pub fn open(
-        survey: Option<&Inspection>,
+        inspection: Option<&Inspection>,
         scratch: Option<&Path>,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Rebuilt, OpenError> {
@@ -54,12 +54,12 @@ impl Rebuilt {
         config.max_learners = usize::MAX;
         let mut build_backend = || -> Result<(BoltBackend, u64), BackendError> {
             let scratch = scratch_disk(scratch)?;
-            let disk = match survey.filter(|state| state.flaws.is_empty()) {
+            let disk = match inspection.filter(|state| state.flaws.is_empty()) {
                 Some(intact) => intact.walk.overlay(scratch)?,
                 None => Overlay::empty(scratch),
             };
             let backend = BoltBackend::with_disk(OfflineDisk(disk), CACHE_BYTES)?;
-            let orphaned_rows = match survey.filter(|state| !state.flaws.is_empty()) {
+            let orphaned_rows = match inspection.filter(|state| !state.flaws.is_empty()) {
                 Some(corrupt) => copy_rows(corrupt, &backend, progress)?,
                 None => 0,
             };
@@ -109,11 +109,11 @@ impl Rebuilt {
     ) -> Result<Option<&'static str>, BackendError> {
         let local_state = self.non_key_state()?;
         let other_state = other.non_key_state()?;
-        let differing = local_state
+        let difference = local_state
             .iter()
             .zip(&other_state)
             .find(|(local_state, other_state)| local_state != other_state);
-        Ok(differing.map(|((name, _), _)| *name))
+        Ok(difference.map(|((name, _), _)| *name))
     }
 
     pub(super) fn non_key_state(&self) -> Result<[(&'static str, Vec<String>); 6], BackendError> {
@@ -172,8 +172,8 @@ impl Rebuilt {
             path: path.into(),
             source,
         };
-        let flushed = self.store.flush();
-        flushed.map_err(|error| backend_error(BackendError::Other(error.to_string())))?;
+        let flush_result = self.store.flush();
+        flush_result.map_err(|error| backend_error(BackendError::Other(error.to_string())))?;
         let view = self.store.reader().last_commit();
         let mut file = SnapshotFile::create(path)?;
         let mut hasher = Sha256::new();
@@ -218,11 +218,11 @@ fn scratch_disk(path: Option<&Path>) -> Result<Box<dyn Disk>, BackendError> {
 /// Each revision is written only once, so a `key` row on a free page is still valid history. However, a compaction may
 /// have removed both that row and the tombstone that later deleted its key, in which case the key reappears.
 fn copy_rows(
-    survey: &Inspection,
+    inspection: &Inspection,
     backend: &BoltBackend,
     progress: &mut dyn FnMut(u64),
 ) -> Result<u64, BackendError> {
-    backend.commit(&survey.metadata_rows)?;
+    backend.commit(&inspection.metadata_rows)?;
     let mut batch = Batch::default();
     let mut bytes = 0;
     let mut outcome = Ok(());
@@ -239,15 +239,15 @@ fn copy_rows(
         }
     };
     let key_bucket = Bucket::Key.name().as_bytes();
-    let mut walk = survey.file.walk();
-    walk.visit_rows(survey.root_page, &mut |bucket, key, value| {
+    let mut walk = inspection.file.walk();
+    walk.visit_rows(inspection.root_page, &mut |bucket, key, value| {
         if bucket == key_bucket && parse_key_row(key, value).is_some() {
             add(key, value);
         }
     });
     let mut missing: Vec<(i64, i64)> = Vec::new();
-    for flaw in &survey.flaws {
-        match flaw {
+    for defect in &inspection.flaws {
+        match defect {
             Defect::Missing(gap) if gap.bucket.as_deref() == Some(key_bucket) => {
                 let (first, last) = revisions_in(gap);
                 missing.push((first, last.unwrap_or(i64::MAX)));

@@ -47,12 +47,12 @@ pub struct Fingerprint(Vec<(&'static str, Vec<String>)>);
 impl Fingerprint {
     /// Returns the name of the first component in which the two fingerprints differ, or `None` if they are equal.
     pub fn difference(&self, other: &Fingerprint) -> Option<&'static str> {
-        let differing = self
+        let difference = self
             .0
             .iter()
             .zip(&other.0)
             .find(|(left, right)| left != right);
-        differing.map(|((name, _), _)| *name)
+        difference.map(|((name, _), _)| *name)
     }
 
     /// Drops the password hashes, which may differ between healthy members: in etcd 3.4, each member chose its own salt.
@@ -112,8 +112,8 @@ impl Rebuilt {
 /// Checks that a store could be opened on the database on `disk`, without building a key index. Returns its revision.
 pub fn check_copy(disk: impl Disk) -> Result<i64, BackendError> {
     let view = FileView::with_disk(disk, CACHE_BYTES)?;
-    let checked = check_rows(&view).and_then(|()| checked_revision(&view));
-    checked.map_err(|error| match error {
+    let check_result = check_rows(&view).and_then(|()| checked_revision(&view));
+    check_result.map_err(|error| match error {
         RestoreError::Backend(error) => error,
         other => BackendError::Damaged(other.to_string()),
     })

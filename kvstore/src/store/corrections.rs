@@ -107,12 +107,12 @@ pub(super) fn corrected_state(
             conf_state: ConfState::default(),
         }));
     }
-    let logged =
+    let logged_state =
         LoggedState::replay(snapshot, applied_entries, stored).map_err(corrupt_snapshot_error)?;
-    Ok(logged.map(|mut logged| {
-        logged.membership = Membership::merge(stored.clone(), Some(logged.membership));
-        logged.membership.promote(&logged.conf_state);
-        logged
+    Ok(logged_state.map(|mut logged_state| {
+        logged_state.membership = Membership::merge(stored.clone(), Some(logged_state.membership));
+        logged_state.membership.promote(&logged_state.conf_state);
+        logged_state
     }))
 }
 

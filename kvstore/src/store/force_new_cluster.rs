@@ -20,9 +20,9 @@ impl Store {
         local_id: MemberId,
         entries: &[Entry],
     ) -> Result<bool, FatalError> {
-        let applied = self.position.index;
+        let applied_index = self.position.index;
         let mut is_readmitted = false;
-        for entry in entries.iter().filter(|entry| entry.index > applied) {
+        for entry in entries.iter().filter(|entry| entry.index > applied_index) {
             is_readmitted |= self.apply_one_without_raft(local_id, entry)?;
         }
         self.flush()?;
@@ -49,7 +49,7 @@ impl Store {
         })?;
         if change.kind() == Some(ConfChangeType::AddNode) && change.node_id == local_id.0 {
             let membership = Arc::make_mut(&mut self.machine.state.membership);
-            is_readmitted = membership.clear_removal(local_id, &mut self.staged);
+            is_readmitted = membership.clear_removal(local_id, &mut self.staged_rows);
         }
         let mut state = self.position.conf_state.clone().unwrap_or_default();
         if self.conf_change(index, &change).is_ok() {

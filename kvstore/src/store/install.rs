@@ -22,45 +22,47 @@ use crate::{
 };
 
 impl Store {
-    /// Replaces the entire state with a snapshot's database file, `received`, which is renamed over the store's file.
-    /// Call [`prepare_received`](crate::prepare_received) on it first. Existing readers switch to the new state, but an
-    /// [`Answer`](crate::Answer) that is already in progress keeps reading the old one.
+    /// Replaces the entire state with the snapshot's database file at `received_path`, which is renamed over the
+    /// store's file. Call [`prepare_received`](crate::prepare_received) on it first. Existing readers switch to the new
+    /// state, but a [`StreamedResponse`](crate::StreamedResponse) that is already in progress keeps reading the old
+    /// one.
     ///
     /// # Errors
     /// After an error, the old state is still in place, unless the error occurred while loading the new state.
     pub fn install(
         &mut self,
-        received: &Path,
+        received_path: &Path,
         metadata: &SnapshotMetadata,
     ) -> Result<(), OpenError> {
-        // The caller may not have prepared the file, and a damaged one must not replace the database.
-        let file = self.open_received(received)?;
+        // The caller may not have prepared the file, and a corrupt one must not replace the database.
+        let file = self.open_received(received_path)?;
         BoltBackend::check(file, |key, value| check_key(key, value).map(drop))
             .map_err(|error| open_error(&self.config.path, error))?;
-        self.install_prepared(received, metadata)
+        self.install_prepared(received_path, metadata)
     }
 
     /// Like [`Store::install`], but reads the file once instead of twice. The file must have passed
-    /// [`prepare_received`](crate::prepare_received), because damage is only noticed after the old file is gone.
+    /// [`prepare_received`](crate::prepare_received), because corruption is only detected after the old file has been
+    /// replaced.
     #[doc(hidden)]
     pub fn install_prepared(
         &mut self,
-        received: &Path,
+        received_path: &Path,
         metadata: &SnapshotMetadata,
     ) -> Result<(), OpenError> {
-        let file = self.open_received(received)?;
+        let file = self.open_received(received_path)?;
         failpoint!("applyAfterOpenSnapshot");
         file.peek(|view| check_index(view, metadata.index))
             .map_err(|error| self.backend_error(error))??;
         // Discard the pending changes, because the snapshot already contains them.
         drop(self.threads.stop(true));
         // Rename before indexing. If two indexes do not fit into memory, the next start then only builds the new one.
-        replace_database_file(&self.shared.file, received, &self.config.path)?;
+        replace_database_file(&self.shared.file, received_path, &self.config.path)?;
         self.switch_to(IndexedBackend::from_file(&self.config, Ok(file))?, metadata)
     }
 
-    fn open_received(&self, received: &Path) -> Result<UncheckedDatabase, OpenError> {
-        UncheckedDatabase::open_existing(received, self.config.backend_cache_bytes)
+    fn open_received(&self, received_path: &Path) -> Result<UncheckedDatabase, OpenError> {
+        UncheckedDatabase::open_existing(received_path, self.config.backend_cache_bytes)
             .map_err(|error| self.backend_error(error))
     }
 
@@ -95,7 +97,7 @@ impl Store {
         self.retired_keyspace = Some(RetiredKeyspace::new(&self.machine.state.response_keyspace));
         self.machine = machine;
         self.threads = threads;
-        self.staged = Batch::default();
+        self.staged_rows = Batch::default();
         self.intermediate_states.clear();
         self.pending_bytes = 0;
         // A database from etcd 3.4 has no term or configuration. The first batch writes the ones from the snapshot.
@@ -121,14 +123,14 @@ fn check_index(view: &dyn View, expected: u64) -> Result<(), OpenError> {
 /// Renames the received file to the store's path and makes the new name durable.
 fn replace_database_file(
     file: &FileIdentity,
-    received: &Path,
+    received_path: &Path,
     path: &Path,
 ) -> Result<(), OpenError> {
     let io_error = |action: &str, source| OpenError::Io {
         doing: format!("{action} {}", path.display()),
         source,
     };
-    file.replace(received, path)
+    file.replace(received_path, path)
         .map_err(|error| io_error("renaming the received database to", error))?;
     sync_parent(path).map_err(|error| io_error("syncing the directory of", error))
 }

@@ -26,32 +26,37 @@ impl LoggedState {
     /// Replays `entries` on top of `snapshot`. Returns `None` if the snapshot has neither a v2store document nor a
     /// configuration.
     ///
-    /// `stored` is the database's membership after the last entry, and shows which member additions were accepted. The
-    /// log alone cannot show this, because the decision depended on `--max-learners`, which may have changed since.
+    /// `stored_membership` is the database's membership after the last entry, and shows which member additions were
+    /// accepted. The log alone cannot show this, because the decision depended on `--max-learners`, which may have
+    /// changed since.
     pub(super) fn replay(
         snapshot: Option<&Snapshot>,
         entries: &[Entry],
-        stored: &Membership,
+        stored_membership: &Membership,
     ) -> Result<Option<LoggedState>, V2StoreError> {
-        let mut logged = LoggedState {
+        let mut state = LoggedState {
             membership: Membership::default(),
             conf_state: ConfState::default(),
         };
         if let Some(snapshot) = snapshot {
             if snapshot.data.is_empty() {
-                return Ok(LoggedState::without_document(snapshot, entries, stored));
+                return Ok(LoggedState::without_document(
+                    snapshot,
+                    entries,
+                    stored_membership,
+                ));
             }
             let metadata = snapshot.metadata.clone().unwrap_or_default();
-            logged.conf_state = metadata.conf_state.unwrap_or_default();
-            logged.membership = v2store::parse(&snapshot.data)?;
-            logged.membership.promote(&logged.conf_state);
+            state.conf_state = metadata.conf_state.unwrap_or_default();
+            state.membership = v2store::parse(&snapshot.data)?;
+            state.membership.promote(&state.conf_state);
             let is_voter = |id| {
-                logged
+                state
                     .membership
                     .member(id)
                     .is_some_and(|member| !member.is_learner)
             };
-            for member in stored
+            for member in stored_membership
                 .members()
                 .filter(|member| member.is_learner && is_voter(member.id))
             {
@@ -62,13 +67,13 @@ impl LoggedState {
             if entry.kind() == Some(EntryType::ConfChange) {
                 // The entry has been applied before, so it is well-formed.
                 if let Ok(change) = decode_conf_change(entry.data.clone()) {
-                    logged.apply_conf_change(&change, stored);
+                    state.apply_conf_change(&change, stored_membership);
                 }
             } else if may_affect_cluster(&entry.data) {
-                logged.apply_cluster_update(entry);
+                state.apply_cluster_update(entry);
             }
         }
-        Ok(Some(logged))
+        Ok(Some(state))
     }
 
     /// Handles a snapshot that has no v2store document, either because etcd 3.8 wrote it or because its file is
@@ -77,7 +82,7 @@ impl LoggedState {
     fn without_document(
         snapshot: &Snapshot,
         entries: &[Entry],
-        stored: &Membership,
+        stored_membership: &Membership,
     ) -> Option<LoggedState> {
         let mut conf_state = snapshot.metadata.as_ref()?.conf_state.clone()?;
         let changes = entries
@@ -85,7 +90,7 @@ impl LoggedState {
             .filter(|entry| entry.kind() == Some(EntryType::ConfChange))
             .filter_map(|entry| decode_conf_change(entry.data.clone()).ok());
         for change in changes {
-            let is_member = stored.member(change.node_id.into()).is_some();
+            let is_member = stored_membership.member(change.node_id.into()).is_some();
             let was_accepted = match change.kind() {
                 Some(ConfChangeType::RemoveNode) => !is_member,
                 Some(ConfChangeType::AddLearnerNode) => {
@@ -98,20 +103,20 @@ impl LoggedState {
             }
         }
         Some(LoggedState {
-            membership: stored.clone(),
+            membership: stored_membership.clone(),
             conf_state,
         })
     }
 
-    fn apply_conf_change(&mut self, change: &ConfChange, stored: &Membership) {
+    fn apply_conf_change(&mut self, change: &ConfChange, stored_membership: &Membership) {
         let id = change.node_id.into();
         let was_rejected = self.membership.member(id).is_none()
-            && stored.member(id).is_none()
-            && !stored.is_removed(id);
+            && stored_membership.member(id).is_none()
+            && !stored_membership.is_removed(id);
         if was_rejected {
             return;
         }
-        if stored.member(id).is_some() {
+        if stored_membership.member(id).is_some() {
             // The database contains this member, so if the log removed it earlier, `--force-new-cluster` has added it
             // back.
             self.membership.clear_removal(id, &mut Batch::default());
@@ -122,7 +127,10 @@ impl LoggedState {
         self.conf_state = self.conf_state.after(change);
         if let MembershipEvent::Promoted { id } = event {
             // These messages match etcd 3.6, because operators search for them after upgrading from 3.5.
-            match stored.member(id).is_some_and(|member| member.is_learner) {
+            match stored_membership
+                .member(id)
+                .is_some_and(|member| member.is_learner)
+            {
                 true => tracing::info!(
                     promoted_member_id = %id,
                     "Forcibly apply member promotion request in v3store"

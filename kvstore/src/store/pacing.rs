@@ -1,12 +1,15 @@
 //! Keeps a member that is catching up from outrunning its compactions.
 //!
-//! The other members had the time between two compactions to delete old rows. A returning one receives hours of entries
-//! within seconds, so its file would grow by all of them, and its `NOSPACE` alarm would stop the cluster.
+//! The other members had the whole interval between two compactions to delete old rows. A member that rejoins receives
+//! hours of entries within seconds, so its file would grow by all of them, and its `NOSPACE` alarm would stop the
+//! cluster.
 //!
-//! Waiting delays the member's readiness, and the cluster's writes if the quorum needs it. It is only better than that alarm.
+//! Waiting delays the member's readiness, and also the cluster's writes if the member is needed for quorum. It is
+//! therefore only used to avoid that alarm.
 //!
-//! Invariants: late entries wait only while a compaction is unfinished and the database is near its quota. They then add
-//! at most a sixteenth to it, or 4 MiB. They never wait for a compaction that is itself waiting for a client.
+//! Invariants: late entries wait only while a compaction is unfinished and the database is near its quota. In that
+//! state, they grow the database by at most a sixteenth, or 4 MiB. They never wait for a compaction that is itself
+//! waiting for a client.
 
 use super::Store;
 
@@ -24,9 +27,10 @@ impl Store {
     pub fn admit_late_entries(&mut self, bytes: usize) -> bool {
         let reader = self.reader();
         // Rows can take twice their size in the file.
-        let used = reader.size_in_use() + 2 * (reader.uncommitted_bytes() + bytes) as u64;
+        let used_bytes = reader.size_in_use() + 2 * (reader.uncommitted_bytes() + bytes) as u64;
         let quota = self.machine.quota.limit();
-        let has_free_space = quota.is_none_or(|quota| used <= quota - quota / RESERVE_DIVISOR);
+        let has_free_space =
+            quota.is_none_or(|quota| used_bytes <= quota - quota / RESERVE_DIVISOR);
         if has_free_space || reader.finished_compaction() >= reader.compact_revision() {
             self.ahead_of_compaction_bytes = 0;
             return true;

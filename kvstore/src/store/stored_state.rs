@@ -82,7 +82,10 @@ impl Stored {
         entries: &[Entry],
     ) -> Result<Membership, OpenError> {
         let corrected = corrected_state(self.position.index, &self.membership, snapshot, entries)?;
-        Ok(corrected.map_or_else(|| self.membership.clone(), |logged| logged.membership))
+        Ok(corrected.map_or_else(
+            || self.membership.clone(),
+            |logged_state| logged_state.membership,
+        ))
     }
 
     /// Returns whether the database was freshly restored from a backup. Such a database has only applied the entries

@@ -63,19 +63,19 @@ fn rendered_document_matches_the_fixture_accepted_by_etcd() {
 }
 
 #[test]
-fn missing_parts_are_omitted() {
-    let unpublished = Member {
+fn rendering_omits_unset_version_attributes_and_removed_members() {
+    let unpublished_member = Member {
         id: MemberId(0x10),
         peer_urls: vec!["http://h/?a&b".into()],
         is_learner: true,
         ..Default::default()
     };
     // As text, "9" sorts after "10".
-    let nine = Member {
+    let member_9 = Member {
         id: MemberId(9),
         ..Default::default()
     };
-    let membership = Membership::new([unpublished, nine], [], None);
+    let membership = Membership::new([unpublished_member, member_9], [], None);
     let rendered = String::from_utf8(render(&membership)).unwrap();
     assert!(!rendered.contains("version\""));
     assert!(!rendered.contains("removed_members"));
@@ -269,14 +269,14 @@ proptest! {
 
     #[test]
     fn corrupt_documents_never_panic_the_parser(
-        place in any::<prop::sample::Index>(),
+        position in any::<prop::sample::Index>(),
         bytes in proptest::collection::vec(any::<u8>(), 0..4),
-        is_cut in any::<bool>(),
+        is_truncated in any::<bool>(),
     ) {
         let mut document = MINIMAL.to_vec();
-        let place = place.index(document.len());
-        let end = if is_cut { document.len() } else { (place + bytes.len()).min(document.len()) };
-        document.splice(place..end, bytes);
+        let position = position.index(document.len());
+        let end = if is_truncated { document.len() } else { (position + bytes.len()).min(document.len()) };
+        document.splice(position..end, bytes);
         drop(parse(&document));
         drop(holds_client_keys(&document));
     }

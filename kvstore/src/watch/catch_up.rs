@@ -104,28 +104,28 @@ impl Registry {
         let limits = self.limits;
         let mut round = Round::default();
         let mut skipped = Vec::new();
-        let mut selected = 0;
-        while selected < limits.round_watchers
-            && let Some(waiting) = self.ready.pop_front()
+        let mut selected_count = 0;
+        while selected_count < limits.round_watchers
+            && let Some(watcher_ref) = self.ready.pop_front()
         {
-            if !self.is_waiting(waiting) {
+            if !self.is_waiting(watcher_ref) {
                 continue;
             }
-            let watcher = &self.watchers[waiting.key as usize];
-            if selected == 0 {
-                round.first_revision = watcher.next;
+            let watcher = &self.watchers[watcher_ref.key as usize];
+            if selected_count == 0 {
+                round.first_revision = watcher.next_revision;
                 round.filters = watcher.options;
             }
             let nearby_revisions =
                 round.first_revision..round.first_revision.saturating_add(limits.round_revisions);
             let reads_alone = watcher.reads_alone;
-            let is_similar = nearby_revisions.contains(&watcher.next)
+            let is_similar = nearby_revisions.contains(&watcher.next_revision)
                 && watcher.options.has_same_filters(round.filters);
-            if !is_similar || (reads_alone && selected > 0) {
-                skipped.push(waiting);
+            if !is_similar || (reads_alone && selected_count > 0) {
+                skipped.push(watcher_ref);
                 continue;
             }
-            selected += 1;
+            selected_count += 1;
             let interval = &self.groups[watcher.group as usize].interval;
             let groups = &mut round.groups;
             let group = round.index.get_or_insert(interval, || {
@@ -133,16 +133,16 @@ impl Registry {
                 groups.len() as u32 - 1
             });
             let group = &mut groups[group as usize];
-            group.members.push(waiting);
+            group.members.push(watcher_ref);
             group.prev_kv |= watcher.options.prev_kv;
             if reads_alone {
                 break;
             }
         }
-        for waiting in skipped.into_iter().rev() {
-            self.ready.push_front(waiting);
+        for watcher_ref in skipped.into_iter().rev() {
+            self.ready.push_front(watcher_ref);
         }
-        (selected > 0).then_some(round)
+        (selected_count > 0).then_some(round)
     }
 
     /// Handles a failed round by retrying its watchers individually. If a watcher fails on its own, its stream is
@@ -177,7 +177,7 @@ impl Registry {
         wakers: &mut Vec<Waker>,
     ) {
         let revision = oversized.revision;
-        let mut canceled = 0;
+        let mut canceled_count = 0;
         let largest = oversized.largest_intervals(|group| round.groups[group as usize].prev_kv);
         for (interval, group) in (0..).zip(&round.groups) {
             let is_large = largest.binary_search(&interval).is_ok();
@@ -188,16 +188,16 @@ impl Registry {
                 let watcher = &mut self.watchers[member.key as usize];
                 // The events may fit without the previous records that others in the group want.
                 let is_cause = is_large && watcher.options.prev_kv == group.prev_kv;
-                if watcher.next < compacted {
+                if watcher.next_revision < compacted {
                     self.cancel_compacted(member.key, compacted, wakers);
-                } else if is_cause && watcher.next <= revision {
+                } else if is_cause && watcher.next_revision <= revision {
                     if unavailable_bytes > 0 {
                         // It has no earlier events, so a compaction up to this revision need not cancel it.
-                        watcher.next = revision;
+                        watcher.next_revision = revision;
                         self.defer(member.key, unavailable_bytes, compacted);
                     } else {
                         self.cancel_compacted(member.key, revision + 1, wakers);
-                        canceled += 1;
+                        canceled_count += 1;
                     }
                 } else {
                     // If this watcher starts after the revision, a separate round lets it skip that revision.
@@ -206,10 +206,10 @@ impl Registry {
                 }
             }
         }
-        if canceled > 0 {
+        if canceled_count > 0 {
             tracing::warn!(
                 revision,
-                watchers = canceled,
+                watchers = canceled_count,
                 limit_bytes = self.limits.round.revision_bytes,
                 help = "the clients must list their keys again; to avoid this, delete keys in smaller ranges \
                         or raise the member's memory limit",
@@ -219,10 +219,10 @@ impl Registry {
     }
 
     /// Returns whether a watcher still exists and is unsynced.
-    fn is_waiting(&self, waiting: WatcherRef) -> bool {
-        let watcher = self.watchers.get(waiting.key as usize);
+    fn is_waiting(&self, watcher_ref: WatcherRef) -> bool {
+        let watcher = self.watchers.get(watcher_ref.key as usize);
         watcher.is_some_and(|watcher| {
-            watcher.serial == waiting.serial && watcher.sync_state == SyncState::Unsynced
+            watcher.serial == watcher_ref.serial && watcher.sync_state == SyncState::Unsynced
         })
     }
 
@@ -241,7 +241,7 @@ impl Registry {
                 if !self.is_waiting(*member) {
                     continue;
                 }
-                if self.watchers[member.key as usize].next < compacted {
+                if self.watchers[member.key as usize].next_revision < compacted {
                     self.cancel_compacted(member.key, compacted, wakers);
                 } else {
                     remaining.push(member.key);
@@ -285,12 +285,12 @@ impl Registry {
         if watcher.sync_state != SyncState::Unsynced {
             return;
         }
-        watcher.next = watcher.next.max(next);
+        watcher.next_revision = watcher.next_revision.max(next);
         watcher.overtaken_until = None;
-        if watcher.next > delivered {
+        if watcher.next_revision > delivered {
             watcher.sync_state = SyncState::Synced;
             watcher.reads_alone = false;
-            self.unsynced -= 1;
+            self.unsynced_count -= 1;
         } else {
             self.ready.push_back(watcher.reference(key as usize));
         }

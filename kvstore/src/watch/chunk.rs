@@ -65,7 +65,7 @@ const MAX_IN_MEMORY_REVISION_ROWS: usize = 1024;
 /// A revision with more rows than this is only read for known intervals, and its events are not copied for delivery.
 pub(super) const LARGE_REVISION_ROWS: usize = 16 << 10;
 /// A lookup that takes this long has probably missed the operating system's page cache.
-const COLD_LOOKUP: Duration = Duration::from_micros(50);
+const COLD_LOOKUP_THRESHOLD: Duration = Duration::from_micros(50);
 /// Number of previous records to prefetch after such a lookup. They are scattered over the file, and reading them one at a
 /// time would limit watchers to one event per disk round trip.
 const PREFETCH_EVENTS: usize = 256;
@@ -154,8 +154,8 @@ impl Chunk {
                     return Ok(ControlFlow::Break(()));
                 }
                 budget.rows = budget.rows.saturating_sub(1);
-                let malformed = || view.read_state().corrupt_row_error(row_key.revision);
-                let head = RowHead::parse(row.as_slice()).ok_or_else(malformed)?;
+                let corrupt_error = || view.read_state().corrupt_row_error(row_key.revision);
+                let head = RowHead::parse(row.as_slice()).ok_or_else(corrupt_error)?;
                 let event = events.len() as u32;
                 let previous_hit_count = hits.len();
                 let kind = event_kind(row_key.tombstone);
@@ -243,7 +243,7 @@ impl Chunk {
     ) -> Result<bool, ReadError> {
         let mut bytes = 0;
         let mut revision = None;
-        let mut prefetched = 0;
+        let mut prefetched_count = 0;
         let mut revision_bytes = 0;
         for (next, &index) in (1..).zip(missing) {
             let main = self.events[index as usize].revision().main;
@@ -255,7 +255,7 @@ impl Chunk {
                 revision_bytes = self.revision_weight(index as usize) + self.delivery_bytes();
             }
             revision = Some(main);
-            let started = (source == RowSource::Disk && next > prefetched).then(Instant::now);
+            let started = (source == RowSource::Disk && next > prefetched_count).then(Instant::now);
             let event = &mut self.events[index as usize];
             revision_bytes -= event.weight();
             if !event.find_previous(view, source == RowSource::Disk)? {
@@ -268,10 +268,10 @@ impl Chunk {
                 break;
             }
             if bytes < limits.bytes
-                && started.is_some_and(|started| started.elapsed() >= COLD_LOOKUP)
+                && started.is_some_and(|started| started.elapsed() >= COLD_LOOKUP_THRESHOLD)
             {
-                prefetched = missing.len().min(next + PREFETCH_EVENTS);
-                let events = missing[next..prefetched]
+                prefetched_count = missing.len().min(next + PREFETCH_EVENTS);
+                let events = missing[next..prefetched_count]
                     .iter()
                     .map(|index| &self.events[*index as usize]);
                 Event::prefetch_previous(view, events);
@@ -304,11 +304,11 @@ impl Chunk {
             *last = event;
             *count = *count + 1;
         }
-        let copied = spans.into_values().filter_map(|(first, last, count)| {
+        let copied_counts = spans.into_values().filter_map(|(first, last, count)| {
             let is_shared = first + count == last + 1 && count > self.events.len() / 2;
             (!is_shared).then_some(count)
         });
-        copied.sum::<usize>() * size_of::<Event>() + size_of_val(&*self.hits)
+        copied_counts.sum::<usize>() * size_of::<Event>() + size_of_val(&*self.hits)
     }
 
     /// Keeps the events that precede an oversized revision, so that they are still delivered. Fails if there are none.

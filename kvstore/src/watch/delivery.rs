@@ -49,18 +49,18 @@ impl Delivery<'_> {
             batched_bytes: self.batched_bytes,
             cached: Default::default(),
         };
-        let mut locked: Option<(u32, MutexGuard<'_, State>)> = None;
+        let mut locked_queue: Option<(u32, MutexGuard<'_, State>)> = None;
         for member in members {
             let watcher = &mut self.watchers[*member as usize];
             if watcher.sync_state != sync_state {
                 continue;
             }
-            for batch in batches.starting_at(watcher.next, watcher.options) {
+            for batch in batches.starting_at(watcher.next_revision, watcher.options) {
                 if self.budget == 0 {
                     return false;
                 }
                 self.budget -= 1;
-                let queue = match locked.take() {
+                let queue = match locked_queue.take() {
                     Some((stream, queue)) if stream == watcher.stream => queue,
                     // Unlock the previous queue first, so that only one is locked at a time.
                     other => {
@@ -68,16 +68,16 @@ impl Delivery<'_> {
                         self.streams[watcher.stream as usize].queue.lock()
                     }
                 };
-                let (_, queue) = locked.insert((watcher.stream, queue));
+                let (_, queue) = locked_queue.insert((watcher.stream, queue));
                 let bytes_max = self.limits.queue_bytes;
                 if !queue.push_events(watcher.id, watcher.options, batch, bytes_max, self.wakers) {
-                    watcher.next = batch.first_revision();
+                    watcher.next_revision = batch.first_revision();
                     watcher.sync_state = SyncState::Blocked;
                     self.blocked += 1;
                     break;
                 }
-                watcher.next = batch.last_revision() + 1;
-                watcher.resumes_from = watcher.next;
+                watcher.next_revision = batch.last_revision() + 1;
+                watcher.resumes_from = watcher.next_revision;
                 watcher.is_quiet = false;
                 self.queued += batch.events().len();
             }
@@ -110,30 +110,30 @@ impl Batches<'_> {
             .as_ref()
             .is_none_or(|(cached_start, _)| *cached_start != start)
         {
-            let wanted = hits[start..].iter().map(|hit| hit.event as usize);
-            let wanted = wanted.filter(|index| options.wants(events[*index].kind()));
+            let event_indexes = hits[start..].iter().map(|hit| hit.event as usize);
+            let event_indexes = event_indexes.filter(|index| options.wants(events[*index].kind()));
             *cached = Some((
                 start,
-                split_into_batches(events, wanted, self.bytes, self.batched_bytes),
+                split_into_batches(events, event_indexes, self.bytes, self.batched_bytes),
             ));
         }
         cached.as_ref().map_or(&[], |(_, batches)| batches)
     }
 }
 
-/// Divides the events with the ascending indexes `wanted` into batches of about `bytes`, without splitting a revision.
+/// Divides the events at the ascending `event_indexes` into batches of about `bytes`, without splitting a revision.
 fn split_into_batches(
     events: &Events,
-    mut wanted: impl Iterator<Item = usize> + Clone,
+    mut event_indexes: impl Iterator<Item = usize> + Clone,
     bytes: usize,
     batched_bytes: &BatchedBytes,
 ) -> Vec<Arc<EventBatch>> {
     let mut batches = Vec::new();
-    while let Some(first) = wanted.next() {
+    while let Some(first) = event_indexes.next() {
         let mut last = first;
         let mut count = 1;
         let mut weight = events[first].weight();
-        for index in wanted.clone() {
+        for index in event_indexes.clone() {
             if weight >= bytes && events[index].revision().main != events[last].revision().main {
                 break;
             }
@@ -141,17 +141,17 @@ fn split_into_batches(
             count = count + 1;
             weight = weight + events[index].weight();
         }
-        let others = wanted.by_ref().take(count - 1);
+        let others = event_indexes.by_ref().take(count - 1);
         let batch = if first + count == last + 1
             && let Some(shared) = events.share(first..last + 1)
         {
             others.for_each(drop);
             shared
         } else {
-            let mut copied = Vec::with_capacity(count);
-            copied.push(events[first].clone());
-            copied.extend(others.map(|index| events[index].clone()));
-            Events::Owned(copied)
+            let mut copied_events = Vec::with_capacity(count);
+            copied_events.push(events[first].clone());
+            copied_events.extend(others.map(|index| events[index].clone()));
+            Events::Owned(copied_events)
         };
         batches.push(Arc::new(EventBatch::new(batch, batched_bytes)));
     }

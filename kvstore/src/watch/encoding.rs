@@ -149,11 +149,11 @@ impl<'a> WatchMessage<'a> {
             ..self
         }
         .encoded_len();
-        let fitting = self.events.iter().take_while(|event| {
+        let fitting_events = self.events.iter().take_while(|event| {
             len += field_len(event.encoded_len(prev_kv));
             len < bytes
         });
-        let (first, remaining) = self.events.split_at(fitting.count().max(1));
+        let (first, remaining) = self.events.split_at(fitting_events.count().max(1));
         let rest = (!remaining.is_empty()).then_some(WatchMessage {
             events: remaining,
             has_more: false,

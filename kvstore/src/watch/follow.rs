@@ -70,7 +70,7 @@ pub(super) fn follow(
             let last = oversized.revision;
             // Free the events before `catch_up` reads them again.
             drop(oversized);
-            skip(registry, keyspace, (span.0, last))?
+            hand_off_to_catch_up(registry, keyspace, (span.0, last))?
         }
     };
     Ok(Some(match chunk {
@@ -86,12 +86,12 @@ pub(super) fn follow(
 /// Leaves the revisions in `span` to `catch_up`, for those watchers that have events in them. Returns an empty chunk,
 /// which takes all other watchers past these revisions. They stay synced, so a compaction cannot cancel them. Returns
 /// `None` if the synced watchers no longer need the chunk.
-fn skip(
+fn hand_off_to_catch_up(
     registry: &mut MutexGuard<'_, Registry>,
     keyspace: &Arc<Keyspace>,
     span: (i64, i64),
 ) -> Result<Option<Chunk>, ApplyError> {
-    let last_included = registry.last_serial;
+    let last_included_serial = registry.last_serial;
     let intervals = registry.intervals();
     let mut has_puts = vec![false; registry.groups.capacity()];
     let mut has_deletes = has_puts.clone();
@@ -110,9 +110,9 @@ fn skip(
     if !registry.delivers_next(keyspace, span.0) {
         return Ok(None);
     }
-    registry.unsync(span, |watcher| {
+    registry.mark_unsynced(span, |watcher| {
         let group = watcher.group as usize;
-        watcher.serial > last_included
+        watcher.serial > last_included_serial
             || has_puts[group] && watcher.options.wants(EventKind::Put)
             || has_deletes[group] && watcher.options.wants(EventKind::Delete)
     });
@@ -146,7 +146,7 @@ fn read_unlocked(
     let read = || Chunk::read_rows(&view, None, unfiltered, span, limits, RowSource::Disk);
     let mut chunk = MutexGuard::unlocked(registry, read)?;
     // A large revision is only read for the watchers that exist now, so that unwatched keys take no memory.
-    let last_included = chunk.is_none().then_some(registry.last_serial);
+    let last_included_serial = chunk.is_none().then_some(registry.last_serial);
     if chunk.is_none() {
         let intervals = registry.intervals();
         chunk = MutexGuard::unlocked(registry, || {
@@ -173,8 +173,8 @@ fn read_unlocked(
         chunk.find_hits(&registry.index);
         let missing = chunk.events_missing_previous(|group| registry.wants_previous(group));
         if missing.is_empty() {
-            if let Some(serial) = last_included {
-                registry.unsync((span.0, chunk.last_revision), |watcher| {
+            if let Some(serial) = last_included_serial {
+                registry.mark_unsynced((span.0, chunk.last_revision), |watcher| {
                     watcher.serial > serial
                 });
             }
@@ -188,7 +188,7 @@ fn read_unlocked(
 
 impl Registry {
     fn wants_previous(&self, group: u32) -> bool {
-        self.groups[group as usize].prev_kv > 0
+        self.groups[group as usize].prev_kv_count > 0
     }
 
     /// Returns the key and interval of each group.
@@ -208,13 +208,13 @@ impl Registry {
     }
 
     /// Makes the selected watchers catch up on revisions `first..=last` by themselves.
-    fn unsync(&mut self, (first, last): (i64, i64), is_selected: impl Fn(&Watcher) -> bool) {
+    fn mark_unsynced(&mut self, (first, last): (i64, i64), is_selected: impl Fn(&Watcher) -> bool) {
         for (key, watcher) in &mut self.watchers {
             let is_synced = watcher.sync_state == SyncState::Synced;
-            if is_synced && watcher.next <= last && is_selected(watcher) {
-                watcher.next = watcher.next.max(first);
+            if is_synced && watcher.next_revision <= last && is_selected(watcher) {
+                watcher.next_revision = watcher.next_revision.max(first);
                 watcher.sync_state = SyncState::Unsynced;
-                self.unsynced += 1;
+                self.unsynced_count += 1;
                 self.ready.push_back(watcher.reference(key));
             }
         }
@@ -251,8 +251,8 @@ impl Registry {
         let mut partly_delivered = None;
         let mut rest = &mut chunk.hits[..];
         'deliveries: while !rest.is_empty() {
-            let (hits, later) = rest.split_at_mut(delivery_group_len(events, rest));
-            rest = later;
+            let (hits, later_hits) = rest.split_at_mut(delivery_group_len(events, rest));
+            rest = later_hits;
             let span = (
                 revision(events, &hits[0]),
                 revision(events, &hits[hits.len() - 1]),
@@ -271,11 +271,11 @@ impl Registry {
             has_more: last_revision < keyspace.current(),
             queued: delivery.queued,
         };
-        self.unsynced += delivery.blocked;
+        self.unsynced_count += delivery.blocked;
         let head = self.head_for(keyspace);
         head.advance(last_revision);
-        let earlier = head.partly_delivered.filter(|last| *last > last_revision);
-        head.partly_delivered = partly_delivered.max(earlier);
+        let previous_partial = head.partly_delivered.filter(|last| *last > last_revision);
+        head.partly_delivered = partly_delivered.max(previous_partial);
         self.respond_to_progress_requests(wakers);
         step
     }

@@ -51,7 +51,7 @@ impl Registry {
                 .created_bytes()
                 .saturating_add(allowance),
         );
-        // A watcher that only queues behind others is retried with them, or at once if they no longer wait.
+        // A watcher that only queues behind others is retried with them, or immediately if they no longer wait.
         let held_bytes_max = match (unavailable_bytes, self.retry) {
             (usize::MAX, Some(_)) => 0,
             // A retry reads the revision again, which is not worthwhile for every small batch that is released.
@@ -79,7 +79,7 @@ impl Registry {
         for (key, watcher) in &mut self.watchers {
             if watcher.sync_state == SyncState::Deferred {
                 watcher.sync_state = SyncState::Unsynced;
-                deferred.push((watcher.next, watcher.reference(key)));
+                deferred.push((watcher.next_revision, watcher.reference(key)));
             }
         }
         deferred.sort_by_key(|(next, _)| Reverse(*next));

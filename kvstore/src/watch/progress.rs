@@ -24,7 +24,7 @@ impl Registry {
         let entry = &mut self.streams[stream as usize];
         if !entry.watchers.is_empty() && !entry.progress_requested {
             entry.progress_requested = true;
-            self.progress_requested.push((published, stream));
+            self.progress_requests.push((published, stream));
             self.respond_to_progress_requests(wakers);
         }
     }
@@ -32,7 +32,7 @@ impl Registry {
     /// Responds to the progress requests whose revision has been delivered.
     pub(super) fn respond_to_progress_requests(&mut self, wakers: &mut Vec<Waker>) {
         let delivered = self.head.as_ref().map_or(0, |head| head.delivered);
-        let mut requests = std::mem::take(&mut self.progress_requested);
+        let mut requests = std::mem::take(&mut self.progress_requests);
         requests.retain(|(published, stream)| {
             if *published > delivered {
                 return true;
@@ -50,7 +50,7 @@ impl Registry {
             self.streams[*stream as usize].progress_requested = false;
             false
         });
-        self.progress_requested = requests;
+        self.progress_requests = requests;
     }
 
     /// Queues a progress notification for each watcher on `stream` that enabled `progress_notify` and has received no

@@ -209,14 +209,14 @@ impl State {
         if self.entries.is_empty() && self.entries.capacity() > IDLE_CAPACITY {
             self.entries = VecDeque::new();
         }
-        let refill =
+        let should_refill =
             (self.rejection_limit).is_some_and(|limit| self.held_bytes(limit) <= limit / 2);
-        if refill {
+        if should_refill {
             self.rejection_limit = None;
         }
         Dequeued {
             notification: entry.map(|entry| entry.notification),
-            should_refill: refill,
+            should_refill,
         }
     }
 }

@@ -223,13 +223,13 @@ mod tests {
         ) {
             let mut ranges = Ranges::default();
             let mut model = BTreeMap::new();
-            for (value, (add, start, last)) in steps.into_iter().enumerate() {
-                let known = model.contains_key(&(start, end(last)));
-                prop_assert_eq!(ranges.get(&[start], &end(last)).is_some(), known);
-                if add && !known {
+            for (value, (is_insert, start, last)) in steps.into_iter().enumerate() {
+                let is_present = model.contains_key(&(start, end(last)));
+                prop_assert_eq!(ranges.get(&[start], &end(last)).is_some(), is_present);
+                if is_insert && !is_present {
                     ranges.insert(vec![start].into(), end(last), value as u32);
                     model.insert((start, end(last)), value as u32);
-                } else if !add {
+                } else if !is_insert {
                     let removed = ranges.remove(&[start], &end(last));
                     prop_assert_eq!(removed, model.remove(&(start, end(last))));
                 }
@@ -237,8 +237,8 @@ mod tests {
             for key in keys {
                 let mut found = Vec::new();
                 ranges.for_each_containing(&[key], &mut |value| found.push(value));
-                let holds = |(start, end): &(u8, End)| *start <= key && end.is_after(&[key]);
-                let expected = model.iter().filter(|(range, _)| holds(range)).map(|(_, value)| *value);
+                let contains_key = |(start, end): &(u8, End)| *start <= key && end.is_after(&[key]);
+                let expected = model.iter().filter(|(range, _)| contains_key(range)).map(|(_, value)| *value);
                 prop_assert_eq!(found, expected.collect::<Vec<_>>());
             }
         }

@@ -1,7 +1,7 @@
 //! The registry of watch streams, their watchers, and the intervals that watchers share.
 //!
 //! Invariant: a synced watcher has been sent every event up to [`Head::delivered`], and an unsynced watcher has been
-//! sent every event before its `next` revision.
+//! sent every event before its `next_revision`.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -51,9 +51,9 @@ pub(super) struct Watcher {
     /// The watcher's index in its group's `members`.
     slot: u32,
     /// The requested start revision; 0 means "from now on".
-    start: i64,
+    start_revision: i64,
     /// The next revision to send.
-    pub next: i64,
+    pub next_revision: i64,
     /// The revision from which the client would resume, judging by the events and progress notifications that have been
     /// queued for it.
     pub resumes_from: i64,
@@ -74,7 +74,7 @@ pub(super) struct Group {
     pub interval: Interval,
     pub members: Vec<u32>,
     /// Number of watchers in this group that want the previous record of each key.
-    pub prev_kv: u32,
+    pub prev_kv_count: u32,
 }
 
 /// The watchers and the queue of one client.
@@ -138,7 +138,7 @@ pub(super) struct WatcherRef {
 pub(super) struct Retry {
     /// Streams hold at most this many bytes of large revisions.
     pub held_bytes_max: usize,
-    /// The compaction revision is no longer this one, so the watchers may be waiting in vain.
+    /// The compaction revision when the watchers were deferred. If it changes, their revision may have been compacted.
     pub compacted: i64,
     /// The lowest [`Watcher::overtaken_until`].
     pub overtaken_until: u64,
@@ -163,9 +163,9 @@ pub(super) struct Registry {
     /// Unsynced watchers in the order in which they are served.
     pub ready: VecDeque<WatcherRef>,
     /// Pending progress requests, as (revision that must be delivered first, stream).
-    pub progress_requested: Vec<(i64, u32)>,
+    pub progress_requests: Vec<(i64, u32)>,
     /// Number of watchers that are not synced.
-    pub unsynced: usize,
+    pub unsynced_count: usize,
     /// The serial number of the newest watcher.
     pub last_serial: u64,
 }
@@ -205,10 +205,10 @@ impl Registry {
             if watcher.sync_state != SyncState::Synced {
                 continue;
             }
-            watcher.next = watcher.next.max(old.delivered + 1);
-            if watcher.next <= head.delivered {
+            watcher.next_revision = watcher.next_revision.max(old.delivered + 1);
+            if watcher.next_revision <= head.delivered {
                 watcher.sync_state = SyncState::Unsynced;
-                self.unsynced += 1;
+                self.unsynced_count += 1;
                 self.ready.push_back(watcher.reference(key));
             }
         }
@@ -216,10 +216,10 @@ impl Registry {
     }
 
     /// Chooses the ID for a new watcher on `stream`. Returns `None` if the requested ID is already in use.
-    pub(super) fn choose_id(&mut self, stream: u32, requested: i64) -> Option<i64> {
+    pub(super) fn choose_id(&mut self, stream: u32, requested_id: i64) -> Option<i64> {
         let stream = &mut self.streams[stream as usize];
-        if requested != 0 {
-            return (!stream.watchers.contains_key(&requested)).then_some(requested);
+        if requested_id != 0 {
+            return (!stream.watchers.contains_key(&requested_id)).then_some(requested_id);
         }
         while stream.watchers.contains_key(&stream.next_id) {
             stream.next_id += 1;
@@ -245,7 +245,7 @@ impl Registry {
             groups.insert(Group {
                 interval: interval.clone(),
                 members: Vec::new(),
-                prev_kv: 0,
+                prev_kv_count: 0,
             }) as u32
         });
         let group_entry = &mut self.groups[group as usize];
@@ -256,8 +256,8 @@ impl Registry {
             stream,
             group,
             slot: group_entry.members.len() as u32,
-            start,
-            next,
+            start_revision: start,
+            next_revision: next,
             // clientv3 resumes from the revision in the creation response, not from the one after it.
             resumes_from: if start == 0 { current } else { start },
             sync_state: SyncState::Unsynced,
@@ -268,17 +268,17 @@ impl Registry {
         };
         let key = self.watchers.insert(watcher) as u32;
         group_entry.members.push(key);
-        group_entry.prev_kv += u32::from(options.prev_kv);
+        group_entry.prev_kv_count += u32::from(options.prev_kv);
         let stream = &mut self.streams[stream as usize];
         stream.canceled_ids.retain(|canceled_id| *canceled_id != id);
         stream.watchers.insert(id, key);
-        self.unsynced += 1;
+        self.unsynced_count += 1;
         self.resume(key, next);
     }
 
     pub(super) fn remove(&mut self, key: u32) {
         let watcher = self.watchers.remove(key as usize);
-        self.unsynced -= usize::from(watcher.sync_state != SyncState::Synced);
+        self.unsynced_count -= usize::from(watcher.sync_state != SyncState::Synced);
         if let (SyncState::Deferred, Some(retry)) = (watcher.sync_state, &mut self.retry) {
             // Others may only be waiting for this watcher to go first.
             retry.held_bytes_max = usize::MAX;
@@ -286,10 +286,10 @@ impl Registry {
         let stream = &mut self.streams[watcher.stream as usize];
         stream.watchers.remove(&watcher.id);
         let group = &mut self.groups[watcher.group as usize];
-        group.prev_kv -= u32::from(watcher.options.prev_kv);
+        group.prev_kv_count -= u32::from(watcher.options.prev_kv);
         group.members.swap_remove(watcher.slot as usize);
-        if let Some(moved) = group.members.get(watcher.slot as usize) {
-            self.watchers[*moved as usize].slot = watcher.slot;
+        if let Some(moved_key) = group.members.get(watcher.slot as usize) {
+            self.watchers[*moved_key as usize].slot = watcher.slot;
         }
         if group.members.is_empty() {
             let group = self.groups.remove(watcher.group as usize);
@@ -317,7 +317,7 @@ impl Registry {
         for key in watchers.into_values() {
             self.remove(key);
         }
-        self.progress_requested
+        self.progress_requests
             .retain(|(_, requester)| *requester != stream);
         self.streams[stream as usize].progress_requested = false;
     }
@@ -332,7 +332,7 @@ impl Registry {
 impl Watcher {
     /// Returns whether the watcher has been sent every event up to `delivered` and does not start at a later revision.
     pub(super) fn is_synced_to(&self, delivered: i64) -> bool {
-        let has_started = self.start <= delivered && self.next <= delivered + 1;
+        let has_started = self.start_revision <= delivered && self.next_revision <= delivered + 1;
         self.sync_state == SyncState::Synced && has_started
     }
 
@@ -367,7 +367,7 @@ impl Stream {
         self.queue.push(notification, wakers);
     }
 
-    /// Forgets a watcher that compaction canceled. Returns whether there was one with this id.
+    /// Removes the ID of a watcher that compaction canceled. Returns whether there was one with this ID.
     pub(super) fn take_canceled(&mut self, id: i64) -> bool {
         let position = self
             .canceled_ids

@@ -16,7 +16,8 @@ pub(super) struct Signal {
     state: Mutex<State>,
 }
 
-// Released types hold a signal. Its fields are independent of each other, so a panic cannot leave them inconsistent.
+// Public types hold a signal and must stay unwind-safe. Its fields are independent of each other, so a panic cannot
+// leave them inconsistent.
 impl RefUnwindSafe for Signal {}
 
 #[derive(Debug, Default)]
@@ -42,7 +43,7 @@ impl Signal {
     }
 
     /// Mutes the signal or unmutes it. Unmuting wakes the task, because signals may have been missed.
-    pub(super) fn mute(&self, muted: bool) {
+    pub(super) fn set_muted(&self, muted: bool) {
         self.state.lock().muted = muted;
         self.notify();
     }

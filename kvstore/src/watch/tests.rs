@@ -70,22 +70,22 @@ impl Fixture {
     }
 
     /// Applies and publishes an entry. Returns the revision.
-    fn run(&mut self, request: InternalRaftRequest) -> i64 {
+    fn apply_and_publish(&mut self, request: InternalRaftRequest) -> i64 {
         self.apply(&request);
         self.store.publish().unwrap();
         self.store.reader().revision()
     }
 
     fn put(&mut self, key: &str, value: &str) -> i64 {
-        self.run(put(key, value))
+        self.apply_and_publish(put(key, value))
     }
 
     fn delete(&mut self, key: &str, end: &str) -> i64 {
-        self.run(delete(key, end))
+        self.apply_and_publish(delete(key, end))
     }
 
     fn compact(&mut self, revision: i64) {
-        self.run(compaction(revision));
+        self.apply_and_publish(compaction(revision));
     }
 
     /// Delivers as many events as the queues can hold.

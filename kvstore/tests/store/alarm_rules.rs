@@ -17,8 +17,8 @@ use testkit::{internal, request};
 
 use crate::common::*;
 
-fn apply_alarm(log: &mut TestStore, request: InternalRaftRequest) -> Vec<(u64, i32)> {
-    match log.apply_ok(request) {
+fn apply_alarm(test_store: &mut TestStore, request: InternalRaftRequest) -> Vec<(u64, i32)> {
+    match test_store.apply_ok(request) {
         Response::Alarm(AlarmResponse { alarms, .. }) => {
             let pair = |alarm: &AlarmMember| (alarm.member_id, alarm.alarm);
             alarms.iter().map(pair).collect()
@@ -30,31 +30,49 @@ fn apply_alarm(log: &mut TestStore, request: InternalRaftRequest) -> Vec<(u64, i
 #[test]
 fn alarms_are_activated_listed_and_deactivated() {
     let backend = Arc::new(MemoryBackend::default());
-    let mut log = TestStore::with_backend(backend.clone());
-    assert_eq!(apply_alarm(&mut log, alarm(Get, 0, All)), []);
-    assert_eq!(apply_alarm(&mut log, alarm(Activate, 7, All)), []);
-    assert_eq!(apply_alarm(&mut log, alarm(Activate, 7, Nospace)), [(7, 1)]);
-    assert_eq!(apply_alarm(&mut log, alarm(Activate, 7, Nospace)), [(7, 1)]);
-    assert_eq!(apply_alarm(&mut log, alarm(Activate, 0, Corrupt)), [(0, 2)]);
-    assert_eq!(apply_alarm(&mut log, alarm(Get, 0, All)), [(7, 1), (0, 2)]);
-    assert_eq!(apply_alarm(&mut log, alarm(Get, 0, Corrupt)), [(0, 2)]);
-    assert_eq!(apply_alarm(&mut log, alarm(Deactivate, 8, Nospace)), []);
+    let mut test_store = TestStore::with_backend(backend.clone());
+    assert_eq!(apply_alarm(&mut test_store, alarm(Get, 0, All)), []);
+    assert_eq!(apply_alarm(&mut test_store, alarm(Activate, 7, All)), []);
     assert_eq!(
-        apply_alarm(&mut log, alarm(Deactivate, 0, Corrupt)),
+        apply_alarm(&mut test_store, alarm(Activate, 7, Nospace)),
+        [(7, 1)]
+    );
+    assert_eq!(
+        apply_alarm(&mut test_store, alarm(Activate, 7, Nospace)),
+        [(7, 1)]
+    );
+    assert_eq!(
+        apply_alarm(&mut test_store, alarm(Activate, 0, Corrupt)),
         [(0, 2)]
     );
-    log.store.close().unwrap();
+    assert_eq!(
+        apply_alarm(&mut test_store, alarm(Get, 0, All)),
+        [(7, 1), (0, 2)]
+    );
+    assert_eq!(
+        apply_alarm(&mut test_store, alarm(Get, 0, Corrupt)),
+        [(0, 2)]
+    );
+    assert_eq!(
+        apply_alarm(&mut test_store, alarm(Deactivate, 8, Nospace)),
+        []
+    );
+    assert_eq!(
+        apply_alarm(&mut test_store, alarm(Deactivate, 0, Corrupt)),
+        [(0, 2)]
+    );
+    test_store.store.close().unwrap();
     let reopened = kvstore::Store::open_on(config(), backend).unwrap();
     assert_eq!(reopened.reader().alarms().len(), 1);
 }
 
 /// One request of each kind that alarms treat differently.
 fn sample_requests() -> Vec<(&'static str, InternalRaftRequest)> {
-    let txn_with = |request: Request| internal(txn(request::txn([request])));
+    let txn_with = |request: Request| internal_request(txn(request::txn([request])));
     vec![
-        ("put", internal(put("k", "v"))),
-        ("range", internal(range("k", ""))),
-        ("delete", internal(delete("none", ""))),
+        ("put", internal_request(put("k", "v"))),
+        ("range", internal_request(range("k", ""))),
+        ("delete", internal_request(delete("none", ""))),
         ("writing txn", txn_with(put("k", "v"))),
         ("deleting txn", txn_with(delete("none", ""))),
         (
@@ -107,17 +125,17 @@ fn each_alarm_rejects_the_expected_request_kinds() {
         ),
     ];
     for (kind, error, rejected) in cases {
-        let mut log = TestStore::new();
-        log.apply_ok(alarm(Activate, 1, kind));
+        let mut test_store = TestStore::new();
+        test_store.apply_ok(alarm(Activate, 1, kind));
         for (name, request) in sample_requests() {
-            let applied = log.apply(request);
+            let applied = test_store.apply(request);
             let is_rejected = applied.outcome == Err(error.clone());
             assert_eq!(is_rejected, rejected.contains(&name), "{kind:?} {name}");
             assert_eq!(applied.revision, 1, "a refusal consumes no revision");
             assert_eq!(applied.duty, None);
         }
-        log.apply_ok(alarm(Deactivate, 1, kind));
-        log.apply_ok(internal(put("k", "v")));
+        test_store.apply_ok(alarm(Deactivate, 1, kind));
+        test_store.apply_ok(internal_request(put("k", "v")));
     }
     assert_eq!(ApplyError::NoSpace.code(), Code::ResourceExhausted);
     assert_eq!(ApplyError::Corrupt.code(), Code::DataLoss);
@@ -129,25 +147,25 @@ fn a_member_over_its_quota_executes_the_request_but_responds_no_space() {
         quota_bytes: 1,
         ..config()
     };
-    let mut log = TestStore::with_config(tiny_quota, Arc::new(MemoryBackend::default()));
-    let applied = log.apply(internal(put("k", "v")));
+    let mut test_store = TestStore::with_config(tiny_quota, Arc::new(MemoryBackend::default()));
+    let applied = test_store.apply(internal_request(put("k", "v")));
     assert_eq!(applied.outcome, Err(ApplyError::NoSpace));
     assert_eq!(applied.revision, 2, "executed as on every member");
     assert_eq!(applied.duty, Some(SideEffect::RaiseNoSpace));
-    assert_eq!(log.format_range(&request::range("k", "")), "k=v");
+    assert_eq!(test_store.format_range(&request::range("k", "")), "k=v");
     // Requests that use no space, or that fail with another error, get their normal response.
-    log.apply_ok(internal(delete("k", "")));
+    test_store.apply_ok(internal_request(delete("k", "")));
     let missing = request::leased_put("k", "v", 4);
     assert_eq!(
-        log.apply_err(internal!(put = missing)),
+        test_store.apply_err(internal!(put = missing)),
         ApplyError::LeaseNotFound
     );
     // Once the alarm is active, it is not requested again and nothing is executed.
-    log.apply_ok(alarm(Activate, 1, Nospace));
-    let applied = log.apply(internal(put("k", "v")));
+    test_store.apply_ok(alarm(Activate, 1, Nospace));
+    let applied = test_store.apply(internal_request(put("k", "v")));
     assert_eq!(
         (applied.outcome, applied.duty),
         (Err(ApplyError::NoSpace), None)
     );
-    assert_eq!(log.format_range(&request::range("k", "")), "");
+    assert_eq!(test_store.format_range(&request::range("k", "")), "");
 }

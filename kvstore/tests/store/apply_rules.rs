@@ -21,8 +21,8 @@ use testkit::{internal, recorder::TestRecorder, request, wait::eventually};
 use crate::common::*;
 
 fn fatal_error_message(data: &[u8]) -> String {
-    let mut log = TestStore::new();
-    match log.try_apply_bytes(Bytes::copy_from_slice(data)) {
+    let mut test_store = TestStore::new();
+    match test_store.try_apply_bytes(Bytes::copy_from_slice(data)) {
         Err(error @ FatalError::UnknownRequest { .. }) => error.to_string(),
         other => panic!("{other:?}"),
     }
@@ -35,40 +35,46 @@ fn an_entry_that_cannot_be_applied_is_fatal() {
     // A request from a newer member, stored in the unknown field 777.
     let unknown = [&header.encode_to_vec()[..], b"\xca\x30\x02\x08\x01"].concat();
     assert!(fatal_error_message(&unknown).contains("unknown to this version"));
-    let bare = internal!(put = PutRequest::default());
-    assert!(fatal_error_message(&bare.encode_to_vec()).contains("neither an ID nor a header"));
+    let without_header = internal!(put = PutRequest::default());
+    assert!(
+        fatal_error_message(&without_header.encode_to_vec()).contains("neither an ID nor a header")
+    );
     assert!(fatal_error_message(b"\xff\xff\xff").contains("entry 1"));
 }
 
 #[test]
 fn an_unknown_field_alongside_a_known_request_is_ignored() {
-    let mut log = TestStore::new();
-    let mut put = internal(put("k", "v"));
+    let mut test_store = TestStore::new();
+    let mut put = internal_request(put("k", "v"));
     put.header = Some(request::header(5));
     let data = [&put.encode_to_vec()[..], b"\xca\x30\x02\x08\x01"].concat();
-    let applied = log.try_apply_bytes(data.into()).unwrap();
+    let applied = test_store.try_apply_bytes(data.into()).unwrap();
     assert_eq!((applied.request_id, applied.revision), (Some(5), 2));
 }
 
 #[test]
 fn every_entry_advances_the_index_even_if_it_fails() {
-    let mut log = TestStore::new();
-    log.try_apply_bytes(Bytes::new()).unwrap();
-    log.apply_err(internal!(lease_revoke = LeaseRevokeRequest { id: 3 }));
-    log.put("k", "v");
-    assert_eq!(log.store.applied(), (3, 1));
-    log.store.flush().unwrap();
+    let mut test_store = TestStore::new();
+    test_store.try_apply_bytes(Bytes::new()).unwrap();
+    test_store.apply_err(internal!(lease_revoke = LeaseRevokeRequest { id: 3 }));
+    test_store.put("k", "v");
+    assert_eq!(test_store.store.applied(), (3, 1));
+    test_store.store.flush().unwrap();
     assert_eq!(
-        log.store
+        test_store
+            .store
             .durable()
             .load(std::sync::atomic::Ordering::Acquire),
         3
     );
     // An entry that was already applied is recognized and gets no response. A gap in the indexes is an error.
-    let reapplied = log.store.apply(2, 1, &log.entries[2].clone()).unwrap();
+    let reapplied = test_store
+        .store
+        .apply(2, 1, &test_store.entries[2].clone())
+        .unwrap();
     assert_eq!((reapplied.request_id, reapplied.revision), (None, 2));
     assert!(matches!(
-        log.store.apply(5, 1, &Bytes::new()),
+        test_store.store.apply(5, 1, &Bytes::new()),
         Err(FatalError::Impossible { index: 5, .. })
     ));
 }
@@ -90,8 +96,8 @@ fn v2_request(method: &str, path: &str, val: &str) -> Bytes {
 
 #[test]
 fn v2_requests_set_the_cluster_version_or_change_nothing() {
-    let mut log = TestStore::new();
-    let version_applied = log
+    let mut test_store = TestStore::new();
+    let version_applied = test_store
         .try_apply_bytes(v2_request("PUT", "/0/version", "3.5.0"))
         .unwrap();
     let current = Version::new(3, 5, 0);
@@ -110,49 +116,55 @@ fn v2_requests_set_the_cluster_version_or_change_nothing() {
         ("DELETE", "/1/mine"),
         ("POST", "/1/q"),
     ] {
-        let applied = log.try_apply_bytes(v2_request(method, path, "x")).unwrap();
+        let applied = test_store
+            .try_apply_bytes(v2_request(method, path, "x"))
+            .unwrap();
         assert_eq!(
             (applied.outcome, applied.duty),
             (Ok(Response::Empty), None),
             "{method}"
         );
     }
-    assert_eq!(log.store.reader().cluster_version(), Some(current));
-    let broken = log.try_apply_bytes(v2_request("PUT", "/0/version", "three"));
-    assert!(matches!(broken, Err(FatalError::Impossible { .. })));
+    assert_eq!(test_store.store.reader().cluster_version(), Some(current));
+    let invalid_version_result =
+        test_store.try_apply_bytes(v2_request("PUT", "/0/version", "three"));
+    assert!(matches!(
+        invalid_version_result,
+        Err(FatalError::Impossible { .. })
+    ));
 }
 
 #[test]
 fn lowering_the_cluster_version_notifies_the_member() {
-    let mut log = TestStore::new();
+    let mut test_store = TestStore::new();
     let set_version =
         |ver: &str| internal!(cluster_version_set = ClusterVersionSetRequest { ver: ver.into() });
-    log.apply_ok(set_version("3.6.0"));
-    let applied = log.apply(set_version("3.5.0"));
+    test_store.apply_ok(set_version("3.6.0"));
+    let applied = test_store.apply(set_version("3.5.0"));
     let previous = Some(Version::new(3, 6, 0));
     let current = Version::new(3, 5, 0);
     assert_eq!(
         applied.duty,
         Some(SideEffect::ClusterVersion { previous, current })
     );
-    let test = internal!(downgrade_version_test = DowngradeVersionTestRequest::default());
-    assert_eq!(log.apply_ok(test), Response::Empty);
+    let downgrade_test = internal!(downgrade_version_test = DowngradeVersionTestRequest::default());
+    assert_eq!(test_store.apply_ok(downgrade_test), Response::Empty);
 }
 
 #[test]
 fn a_lease_is_granted_only_once_and_with_at_least_the_minimum_ttl() {
-    let mut log = TestStore::new();
+    let mut test_store = TestStore::new();
     let grant = |id, ttl| internal!(lease_grant = LeaseGrantRequest { id, ttl });
-    let Response::LeaseGrant(response) = log.apply_ok(grant(1, 1)) else {
+    let Response::LeaseGrant(response) = test_store.apply_ok(grant(1, 1)) else {
         panic!()
     };
     assert_eq!((response.id, response.ttl), (1, 2));
-    assert_eq!(log.apply_err(grant(1, 5)), ApplyError::LeaseExists);
+    assert_eq!(test_store.apply_err(grant(1, 5)), ApplyError::LeaseExists);
     assert_eq!(
-        log.apply_err(grant(2, 9_000_000_001)),
+        test_store.apply_err(grant(2, 9_000_000_001)),
         ApplyError::LeaseTtlTooLarge
     );
-    log.apply_ok(grant(2, 9_000_000_000));
+    test_store.apply_ok(grant(2, 9_000_000_000));
 }
 
 #[test]
@@ -161,20 +173,20 @@ fn a_compaction_starts_immediately_and_returns_the_revision_to_wait_for() {
         flush_interval: std::time::Duration::from_secs(3600),
         ..config()
     };
-    let mut log = TestStore::with_config(config, Arc::new(MemoryBackend::default()));
-    log.put("k", "1");
-    log.put("k", "2");
-    let applied = log.apply(internal!(compaction = request::physical_compaction(3)));
+    let mut test_store = TestStore::with_config(config, Arc::new(MemoryBackend::default()));
+    test_store.put("k", "1");
+    test_store.put("k", "2");
+    let applied = test_store.apply(internal!(compaction = request::physical_compaction(3)));
     assert_eq!(applied.duty, Some(SideEffect::Compacted(3)));
-    let reader = log.store.reader();
+    let reader = test_store.store.reader();
     eventually("compacted", || reader.finished_compaction() >= 3);
-    assert_eq!(log.format_range(&request::range("k", "")), "k=2");
+    assert_eq!(test_store.format_range(&request::range("k", "")), "k=2");
 }
 
 #[test]
 fn error_messages_and_codes_match_etcd() {
     use Code::*;
-    let table = [
+    let cases = [
         (
             ApplyError::EmptyKey,
             InvalidArgument,
@@ -237,7 +249,7 @@ fn error_messages_and_codes_match_etcd() {
             "etcdserver: revision of auth store is old",
         ),
     ];
-    for (error, code, text) in table {
+    for (error, code, text) in cases {
         assert_eq!((error.code(), error.to_string()), (code, text.to_owned()));
     }
 }
@@ -249,10 +261,10 @@ fn applied_requests_are_recorded_under_etcd_metric_names() {
         recorder: SharedRecorder::new(recorder.clone()),
         ..config()
     };
-    let mut log = TestStore::with_config(with_metrics, Arc::new(MemoryBackend::default()));
-    log.put("k", "v");
-    log.apply_err(internal!(put = request::leased_put("k", "v", 4)));
-    log.apply_ok(alarm(AlarmAction::Activate, 0xab, AlarmType::Nospace));
+    let mut test_store = TestStore::with_config(with_metrics, Arc::new(MemoryBackend::default()));
+    test_store.put("k", "v");
+    test_store.apply_err(internal!(put = request::leased_put("k", "v", 4)));
+    test_store.apply_ok(alarm(AlarmAction::Activate, 0xab, AlarmType::Nospace));
     let names = recorder.names();
     for expected in [
         "etcd_mvcc_put_total",

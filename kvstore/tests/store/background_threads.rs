@@ -102,27 +102,27 @@ fn a_background_thread_panic_stops_the_store_and_reports_its_message() {
             on_fatal: Arc::new(move |error| error_tx.lock().unwrap().send(error).unwrap()),
             ..config()
         };
-        let mut log = TestStore::with_config(config, Arc::new(backend));
+        let mut test_store = TestStore::with_config(config, Arc::new(backend));
         for round in 0..5 {
-            log.put("k", &round.to_string());
+            test_store.put("k", &round.to_string());
         }
-        log.store.flush().unwrap();
-        let durable = log.store.durable().load(Acquire);
+        test_store.store.flush().unwrap();
+        let durable = test_store.store.durable().load(Acquire);
         panic_on.store(operation, Release);
         // Gives both threads some work. The entry itself may succeed or fail.
-        drop(log.try_apply(internal!(compaction = request::compaction(4))));
-        let reported = error_rx.recv_timeout(Duration::from_secs(10)).unwrap();
+        drop(test_store.try_apply(internal!(compaction = request::compaction(4))));
+        let reported_error = error_rx.recv_timeout(Duration::from_secs(10)).unwrap();
         let expected = FatalError::Panicked {
             thread,
             message: "page 7 is damaged".into(),
         };
-        assert_eq!(reported, expected);
-        assert_eq!(log.store.flush(), Err(expected.clone()));
-        assert_eq!(log.store.publish(), Err(expected.clone()));
+        assert_eq!(reported_error, expected);
+        assert_eq!(test_store.store.flush(), Err(expected.clone()));
+        assert_eq!(test_store.store.publish(), Err(expected.clone()));
         if thread == "kv-flush" {
-            assert_eq!(log.store.durable().load(Acquire), durable);
+            assert_eq!(test_store.store.durable().load(Acquire), durable);
         }
-        assert_eq!(log.store.close(), Err(expected));
+        assert_eq!(test_store.store.close(), Err(expected));
         assert!(error_rx.try_recv().is_err(), "reported once");
     }
 }
@@ -140,15 +140,15 @@ fn late_entries_wait_only_for_an_unfinished_compaction_near_the_quota() {
             compaction_pause: Duration::from_secs(pause_s),
             ..config()
         };
-        let mut log = TestStore::with_config(config, Arc::new(MemoryBackend::default()));
-        let revision = (0..5).map(|_| log.put("k", "v")).max().unwrap();
-        assert!(log.store.admit_late_entries(1 << 30));
-        log.compact(revision).unwrap();
-        assert!(log.store.admit_late_entries(3 << 20));
+        let mut test_store = TestStore::with_config(config, Arc::new(MemoryBackend::default()));
+        let revision = (0..5).map(|_| test_store.put("k", "v")).max().unwrap();
+        assert!(test_store.store.admit_late_entries(1 << 30));
+        test_store.compact(revision).unwrap();
+        assert!(test_store.store.admit_late_entries(3 << 20));
         if should_wait {
-            assert!(!log.store.admit_late_entries(2 << 20));
+            assert!(!test_store.store.admit_late_entries(2 << 20));
         } else {
-            testkit::wait::eventually("admitted", || log.store.admit_late_entries(1 << 30));
+            testkit::wait::eventually("admitted", || test_store.store.admit_late_entries(1 << 30));
         }
     }
 }

@@ -110,14 +110,14 @@ fn membership_and_conf_state_are_loaded_from_the_database() {
 fn a_received_database_is_installed_unchanged() {
     let (dir, store) = open_fixture("go36-snapshot.db");
     let image = store.image().unwrap();
-    let received = dir.path().join("received");
+    let received_path = dir.path().join("received");
     image
-        .write_to(&mut File::create(&received).unwrap())
+        .write_to(&mut File::create(&received_path).unwrap())
         .unwrap();
-    prepare_received(&received, image.snapshot()).unwrap();
+    prepare_received(&received_path, image.snapshot()).unwrap();
     let mut other = Store::open(StoreConfig::new(dir.path().join("other"))).unwrap();
     let metadata = raftpb::metadata(27, 2, store.reader().conf_state().as_ref().clone());
-    other.install(&received, &metadata).unwrap();
+    other.install(&received_path, &metadata).unwrap();
     let installed = other.reader();
     let original = store.reader();
     assert_eq!(installed.hash_kv(0).unwrap(), original.hash_kv(0).unwrap());

@@ -28,7 +28,7 @@ use crate::common::*;
 const KEYS: usize = 400;
 const VALUE_BYTES: usize = 10_000;
 const CHUNK_BYTES: usize = 256 << 10;
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An in-memory disk that counts the bytes read from it.
 struct CountingDisk(MemoryDisk, Arc<AtomicUsize>);
@@ -62,25 +62,25 @@ impl Disk for CountingDisk {
 
 /// Returns a store with cold caches, and a counter of the bytes read from its file.
 fn cold_store() -> (TestStore, Arc<AtomicUsize>) {
-    cold_store_after(|log| fill(log, "v"))
+    cold_store_after(|test_store| fill(test_store, "v"))
 }
 
 fn cold_store_after(write: impl FnOnce(&mut TestStore)) -> (TestStore, Arc<AtomicUsize>) {
     let bytes_read = Arc::new(AtomicUsize::new(0));
     let disk = CountingDisk(MemoryDisk::default(), bytes_read.clone());
     let backend = Arc::new(BoltBackend::with_disk(disk, 1 << 20).unwrap());
-    let mut log = TestStore::with_backend(backend.clone());
-    write(&mut log);
-    log.store.close().unwrap();
-    let entries = log.entries;
+    let mut test_store = TestStore::with_backend(backend.clone());
+    write(&mut test_store);
+    test_store.store.close().unwrap();
+    let entries = test_store.entries;
     let store = TestStore::with_backend(backend).store;
     bytes_read.store(0, SeqCst);
     (TestStore { store, entries }, bytes_read)
 }
 
-fn fill(log: &mut TestStore, letter: &str) {
+fn fill(test_store: &mut TestStore, letter: &str) {
     for key in 0..KEYS {
-        log.put(&format!("k{key:04}"), &letter.repeat(VALUE_BYTES));
+        test_store.put(&format!("k{key:04}"), &letter.repeat(VALUE_BYTES));
     }
 }
 
@@ -93,39 +93,42 @@ fn start_response(reader: &Reader, request: &RangeRequest) -> StreamedResponse {
     reader.stream_response(&deferred).unwrap()
 }
 
-/// Appends the remaining chunks to `sent`, and checks that none is much longer than requested.
-fn read_to_end(mut response: StreamedResponse, mut sent: Vec<u8>) -> Result<Vec<u8>, ApplyError> {
+/// Appends the remaining chunks to `encoded`, and checks that none is much longer than requested.
+fn read_to_end(
+    mut response: StreamedResponse,
+    mut encoded: Vec<u8>,
+) -> Result<Vec<u8>, ApplyError> {
     while response.bytes_left() > 0 {
         let mut chunk = Vec::new();
         response.read(CHUNK_BYTES, &mut chunk)?;
         assert!(chunk.len() < CHUNK_BYTES + VALUE_BYTES + 100);
-        sent.extend(chunk);
+        encoded.extend(chunk);
     }
-    Ok(sent)
+    Ok(encoded)
 }
 
 /// Starts a response with all keys. Returns it together with its first chunk and the expected complete encoding.
 fn partly_read_response(reader: &Reader) -> (StreamedResponse, Vec<u8>, Vec<u8>) {
     let mut response = start_response(reader, &range_all());
-    let mut sent = Vec::new();
-    response.read(CHUNK_BYTES, &mut sent).unwrap();
+    let mut encoded = Vec::new();
+    response.read(CHUNK_BYTES, &mut encoded).unwrap();
     (
         response,
-        sent,
+        encoded,
         reader.range(&range_all()).unwrap().encode_to_vec(),
     )
 }
 
 #[test]
-fn the_length_needs_no_reads_and_chunks_read_each_row_about_once() {
-    let (log, bytes_read) = cold_store();
-    let reader = log.store.reader();
+fn computing_the_length_reads_no_rows_and_streaming_reads_each_row_about_once() {
+    let (test_store, bytes_read) = cold_store();
+    let reader = test_store.store.reader();
     let response = start_response(&reader, &range_all());
     assert_eq!(bytes_read.load(SeqCst), 0);
     assert!(response.bytes_held() < 1000);
-    let sent = read_to_end(response, Vec::new()).unwrap();
+    let encoded = read_to_end(response, Vec::new()).unwrap();
     let chunked_bytes = bytes_read.swap(0, SeqCst);
-    assert!(sent == reader.range(&range_all()).unwrap().encode_to_vec());
+    assert!(encoded == reader.range(&range_all()).unwrap().encode_to_vec());
     let unchunked_bytes = bytes_read.load(SeqCst);
     assert!(
         chunked_bytes < unchunked_bytes + unchunked_bytes / 8,
@@ -136,19 +139,19 @@ fn the_length_needs_no_reads_and_chunks_read_each_row_about_once() {
 #[test]
 fn reading_keys_written_in_scattered_order_costs_about_one_leaf_each() {
     const KEYS: usize = 10_000;
-    let (log, bytes_read) = cold_store_after(|log| {
+    let (test_store, bytes_read) = cold_store_after(|test_store| {
         let value = "v".repeat(1000);
         for first in (0..KEYS).step_by(100) {
             let scattered_put = |index| op(put(&format!("k{:05}", index * 7919 % KEYS), &value));
             let request = request::txn((first..first + 100).map(scattered_put));
-            run_txn(log, request);
+            run_txn(test_store, request);
         }
     });
-    let reader = log.store.reader();
-    let sent = read_to_end(start_response(&reader, &range_all()), Vec::new()).unwrap();
+    let reader = test_store.store.reader();
+    let encoded = read_to_end(start_response(&reader, &range_all()), Vec::new()).unwrap();
     let bytes_per_key = bytes_read.load(SeqCst) / KEYS;
     assert!(bytes_per_key < 20 << 10, "{bytes_per_key}");
-    assert!(sent == reader.range(&range_all()).unwrap().encode_to_vec());
+    assert!(encoded == reader.range(&range_all()).unwrap().encode_to_vec());
 }
 
 #[test]
@@ -156,27 +159,27 @@ fn a_list_of_small_values_does_not_read_the_large_values_between_them() {
     // Too many keys for the list to use the row cache.
     const RECORDS: usize = 70;
     for payload in [5000, 20_000, 150_000, 250_000] {
-        let (log, bytes_read) = cold_store_after(|log| {
+        let (test_store, bytes_read) = cold_store_after(|test_store| {
             for n in 0..RECORDS {
                 let record = op(put(&format!("k{n:04}"), &"r".repeat(100)));
                 let mut puts = vec![record, op(put(&format!("p{n}"), &"p".repeat(payload)))];
                 puts.rotate_left(n / 10 % 2);
-                run_txn(log, request::txn(puts));
+                run_txn(test_store, request::txn(puts));
             }
         });
-        let reader = log.store.reader();
-        let sent = read_to_end(start_response(&reader, &range_all()), Vec::new()).unwrap();
+        let reader = test_store.store.reader();
+        let encoded = read_to_end(start_response(&reader, &range_all()), Vec::new()).unwrap();
         let bytes_per_key = bytes_read.load(SeqCst) / RECORDS;
         assert!(bytes_per_key < 10_000, "{payload}: {bytes_per_key}");
         let expected = reader.range(&range_all()).unwrap();
-        assert!(expected.kvs.len() == RECORDS && sent == expected.encode_to_vec());
+        assert!(expected.kvs.len() == RECORDS && encoded == expected.encode_to_vec());
     }
 }
 
 #[test]
 fn a_transaction_with_many_full_ranges_uses_little_memory() {
-    let (log, bytes_read) = cold_store();
-    let reader = log.store.reader();
+    let (test_store, bytes_read) = cold_store();
+    let reader = test_store.store.reader();
     let request = request::txn(vec![range_all(); 1000]);
     let response = reader
         .stream_response(&reader.defer_txn(&request).unwrap())
@@ -188,8 +191,8 @@ fn a_transaction_with_many_full_ranges_uses_little_memory() {
 
 #[test]
 fn a_sorted_range_holds_no_values() {
-    let (log, bytes_read) = cold_store();
-    let reader = log.store.reader();
+    let (test_store, bytes_read) = cold_store();
+    let reader = test_store.store.reader();
     for target in [SortTarget::Key, SortTarget::Mod, SortTarget::Value] {
         let request = RangeRequest {
             sort_order: SortOrder::Descend as i32,
@@ -208,26 +211,26 @@ fn a_sorted_range_holds_no_values() {
 
 #[test]
 fn a_partial_range_stops_at_its_byte_limit() {
-    let (log, _) = cold_store();
-    let part = log
+    let (test_store, _) = cold_store();
+    let page = test_store
         .store
         .reader()
         .range_page_within(&range_all(), 3 * VALUE_BYTES);
-    assert_eq!(part.map(|part| (part.kvs.len(), part.more)), Ok((3, true)));
+    assert_eq!(page.map(|page| (page.kvs.len(), page.more)), Ok((3, true)));
 }
 
 #[test]
 fn compaction_takes_effect_immediately_but_deletes_rows_after_the_response() {
-    let (mut log, _) = cold_store();
-    let reader = log.store.reader();
-    let (response, sent, expected) = partly_read_response(&reader);
+    let (mut test_store, _) = cold_store();
+    let reader = test_store.store.reader();
+    let (response, encoded, expected) = partly_read_response(&reader);
     let old = RangeRequest {
         revision: reader.revision(),
         ..range_all()
     };
-    fill(&mut log, "w");
-    log.compact(reader.revision()).unwrap();
-    log.store.flush().unwrap();
+    fill(&mut test_store, "w");
+    test_store.compact(reader.revision()).unwrap();
+    test_store.store.flush().unwrap();
     assert_eq!(reader.range(&old), Err(ApplyError::Compacted));
     // Computing the hash is the compaction's last step before it deletes rows.
     eventually("hashed", || !reader.compaction_hashes().is_empty());
@@ -236,7 +239,7 @@ fn compaction_takes_effect_immediately_but_deletes_rows_after_the_response() {
         reader.defragmentation_block_reason() == Some(kvstore::BlockReason::OldRevision)
     });
     assert_eq!(reader.finished_compaction(), -1);
-    assert!(read_to_end(response, sent).unwrap() == expected);
+    assert!(read_to_end(response, encoded).unwrap() == expected);
     eventually("compacted", || {
         reader.finished_compaction() == reader.revision()
     });
@@ -245,41 +248,42 @@ fn compaction_takes_effect_immediately_but_deletes_rows_after_the_response() {
 fn defragment(reader: &Reader) {
     let (tx, rx) = mpsc::channel();
     reader.defragment(move |outcome| tx.send(outcome).unwrap());
-    assert_eq!(rx.recv_timeout(DEADLINE), Ok(Ok(())));
+    assert_eq!(rx.recv_timeout(TIMEOUT), Ok(Ok(())));
 }
 
 #[test]
 fn defragmentation_during_a_response_preserves_it_and_frees_all_space() {
-    let (mut log, _) = cold_store();
-    let reader = log.store.reader();
-    fill(&mut log, "w");
-    log.compact(reader.revision()).unwrap();
+    let (mut test_store, _) = cold_store();
+    let reader = test_store.store.reader();
+    fill(&mut test_store, "w");
+    test_store.compact(reader.revision()).unwrap();
     eventually("compacted", || reader.finished_compaction() > 0);
-    let (response, sent, expected) = partly_read_response(&reader);
+    let (response, encoded, expected) = partly_read_response(&reader);
     let before = reader.size();
     defragment(&reader);
     assert!(reader.size() < before * 2 / 3);
-    assert!(read_to_end(response, sent).unwrap() == expected);
+    assert!(read_to_end(response, encoded).unwrap() == expected);
 }
 
 #[test]
 fn a_response_survives_one_snapshot_install_but_not_two() {
-    let (mut log, bytes_read) = cold_store();
-    let reader = log.store.reader();
-    let (first, sent, expected) = partly_read_response(&reader);
+    let (mut test_store, bytes_read) = cold_store();
+    let reader = test_store.store.reader();
+    let (first, encoded, expected) = partly_read_response(&reader);
     let (second, ..) = partly_read_response(&reader);
     let mut install = || {
         let backend = Arc::new(kvstore::backend::memory::MemoryBackend::default());
         let mut leader = TestStore::with_backend(backend.clone());
         leader.put("k", "other");
         leader.store.close().unwrap();
-        log.store
+        test_store
+            .store
             .install_on(backend, &raftpb::metadata(1, 1, None))
             .unwrap();
     };
     install();
     assert_eq!(reader.range(&range_all()).unwrap().count, 1);
-    assert!(read_to_end(first, sent).unwrap() == expected);
+    assert!(read_to_end(first, encoded).unwrap() == expected);
     assert_eq!(Arc::strong_count(&bytes_read), 2, "the old file is open");
     install();
     assert_eq!(Arc::strong_count(&bytes_read), 1, "the old file is closed");
@@ -289,31 +293,35 @@ fn a_response_survives_one_snapshot_install_but_not_two() {
 #[test]
 fn apply_reads_little_for_a_response_and_nothing_if_no_client_waits() {
     for (is_awaited, bytes_max) in [(true, 512 << 10), (false, 0)] {
-        let (mut log, bytes_read) = cold_store();
-        log.store.defer_reads(move |_| is_awaited);
+        let (mut test_store, bytes_read) = cold_store();
+        test_store.store.defer_reads(move |_| is_awaited);
         let mut success = vec![op(range_all()); 100];
         success.push(op(request::with_prev_kv(request::delete("k", "l"))));
         let request = request::txn(success);
         // The entry is not published, so the flush thread reads nothing either.
-        let mut entry = internal(txn(request));
+        let mut entry = internal_request(txn(request));
         entry.id = 1;
         let data = entry.encode_to_vec().into();
-        let applied = log.store.apply(KEYS as u64 + 1, 1, &data).unwrap();
+        let applied = test_store.store.apply(KEYS as u64 + 1, 1, &data).unwrap();
         assert!(bytes_read.load(SeqCst) <= bytes_max);
         let Ok(Response::Deferred(deferred)) = applied.outcome else {
             panic!("it is whole");
         };
-        log.store.publish().unwrap();
-        assert_eq!(read_range(&log, &range_all()).count, 0);
-        let response = log.store.reader().stream_response(&deferred).unwrap();
+        test_store.store.publish().unwrap();
+        assert_eq!(read_range(&test_store, &range_all()).count, 0);
+        let response = test_store
+            .store
+            .reader()
+            .stream_response(&deferred)
+            .unwrap();
         assert!(response.bytes_left() > (101 * KEYS * VALUE_BYTES) as u64);
     }
 }
 
 #[test]
-fn a_read_in_memory_reads_no_row_from_the_file_and_scans_few_keys() {
-    let (mut log, bytes_read) = cold_store();
-    let reader = log.store.reader();
+fn in_memory_reads_decline_disk_reads_and_long_key_scans() {
+    let (mut test_store, bytes_read) = cold_store();
+    let reader = test_store.store.reader();
     for request in [
         request::range("k0001", ""),
         request::range("k0002", "k0009"),
@@ -328,7 +336,7 @@ fn a_read_in_memory_reads_no_row_from_the_file_and_scans_few_keys() {
         assert!(reader.range_in_memory(&request) == Some(reader.range(&request)));
         assert!(reader.txn_in_memory(&txn) == Some(reader.txn_read_only(&txn)));
     }
-    log.delete("k", "l");
+    test_store.delete("k", "l");
     assert_eq!(
         reader.range_in_memory(&range_all()),
         None,
@@ -338,22 +346,22 @@ fn a_read_in_memory_reads_no_row_from_the_file_and_scans_few_keys() {
 
 #[test]
 fn writes_leave_only_the_newest_row_of_a_key_in_the_cache() {
-    let mut log = TestStore::new();
-    let reader = log.store.reader();
+    let mut test_store = TestStore::new();
+    let reader = test_store.store.reader();
     let is_cached = |key, revision| {
         reader
             .range_in_memory(&request::get_at(key, revision))
             .is_some()
     };
-    let first = log.put("a", "1");
-    let deleted = log.put("b", "1");
-    log.store.flush().unwrap();
+    let first = test_store.put("a", "1");
+    let deleted = test_store.put("b", "1");
+    test_store.store.flush().unwrap();
     assert!(is_cached("a", first) && is_cached("b", deleted));
-    let second = log.put("a", "2");
-    let third = log.put("a", "3");
-    log.delete("b", "");
-    let recreated = log.put("b", "2");
-    log.store.flush().unwrap();
+    let second = test_store.put("a", "2");
+    let third = test_store.put("a", "3");
+    test_store.delete("b", "");
+    let recreated = test_store.put("b", "2");
+    test_store.store.flush().unwrap();
     assert!(is_cached("a", third) && is_cached("b", recreated));
     assert!(!is_cached("a", first) && !is_cached("a", second) && !is_cached("b", deleted));
 }

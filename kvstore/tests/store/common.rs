@@ -80,11 +80,11 @@ impl TestStore {
 
     /// Returns the main revision after the put.
     pub(crate) fn put(&mut self, key: &str, value: &str) -> i64 {
-        self.apply(internal(put(key, value))).revision
+        self.apply(internal_request(put(key, value))).revision
     }
 
     pub(crate) fn delete(&mut self, key: &str, end: &str) -> i64 {
-        match self.apply_ok(internal(delete(key, end))) {
+        match self.apply_ok(internal_request(delete(key, end))) {
             Response::DeleteRange(response) => response.deleted,
             other => panic!("{other:?}"),
         }
@@ -103,8 +103,8 @@ impl TestStore {
     pub(crate) fn events(&self, revision: i64) -> Vec<Event> {
         let hub = self.store.watch_hub();
         let stream = hub.open();
-        let everything = request::watch("", "\0", revision);
-        stream.create(everything, |_, _| Ok(()));
+        let watch_all = request::watch("", "\0", revision);
+        stream.create(watch_all, |_, _| Ok(()));
         while hub.deliver().unwrap() {}
         while hub.catch_up().unwrap() {}
         let mut events = Vec::new();
@@ -149,7 +149,7 @@ pub(crate) fn format_kvs(kvs: &[kvstore::pb::mvccpb::KeyValue]) -> String {
 }
 
 /// Wraps a request in an `InternalRaftRequest`.
-pub(crate) fn internal(request: impl Into<Request>) -> InternalRaftRequest {
+pub(crate) fn internal_request(request: impl Into<Request>) -> InternalRaftRequest {
     let mut internal = InternalRaftRequest::default();
     match request.into() {
         Request::RequestPut(put) => internal.put = Some(put),
@@ -176,17 +176,19 @@ pub(crate) fn txn(request: TxnRequest) -> Request {
     Request::RequestTxn(request)
 }
 
-pub(crate) fn read_range(log: &TestStore, request: &RangeRequest) -> RangeResponse {
-    log.store.reader().range(request).unwrap()
+pub(crate) fn read_range(test_store: &TestStore, request: &RangeRequest) -> RangeResponse {
+    test_store.store.reader().range(request).unwrap()
 }
 
 /// The record of an existing key.
-pub(crate) fn get(log: &TestStore, key: &str) -> KeyValue {
-    read_range(log, &request::range(key, "")).kvs.swap_remove(0)
+pub(crate) fn get(test_store: &TestStore, key: &str) -> KeyValue {
+    read_range(test_store, &request::range(key, ""))
+        .kvs
+        .swap_remove(0)
 }
 
-pub(crate) fn run_txn(log: &mut TestStore, request: TxnRequest) -> TxnResponse {
-    match log.apply_ok(internal(txn(request))) {
+pub(crate) fn run_txn(test_store: &mut TestStore, request: TxnRequest) -> TxnResponse {
+    match test_store.apply_ok(internal_request(txn(request))) {
         Response::Txn(response) => response,
         other => panic!("{other:?}"),
     }
@@ -195,11 +197,11 @@ pub(crate) fn run_txn(log: &mut TestStore, request: TxnRequest) -> TxnResponse {
 /// Returns a store after the puts a=1, b=2, c=3, a=4 and d=0 at revisions 2 to 6, so that neither revisions nor values
 /// are in key order.
 pub(crate) fn store_with_five_puts() -> TestStore {
-    let mut log = TestStore::new();
+    let mut test_store = TestStore::new();
     for (key, value) in [("a", "1"), ("b", "2"), ("c", "3"), ("a", "4"), ("d", "0")] {
-        log.put(key, value);
+        test_store.put(key, value);
     }
-    log
+    test_store
 }
 
 /// Builds an alarm request for `member_id`.

@@ -26,7 +26,7 @@ fn all_keys_at(revision: i64) -> RangeRequest {
 /// again.
 const KEYS: usize = 600;
 
-fn round_txn(number: u64) -> TxnRequest {
+fn txn_for_round(number: u64) -> TxnRequest {
     let mut success: Vec<_> = (0..KEYS)
         .filter(|key| *key as u64 != number % KEYS as u64)
         .map(|key| op(put(&format!("{key:04}"), &number.to_string())))
@@ -102,13 +102,13 @@ fn readers_see_only_complete_revisions_under_load() {
         flush_interval: Duration::from_millis(2),
         ..config()
     };
-    let mut log = TestStore::with_config(config, Arc::new(backend));
-    log.apply_ok(internal(txn(round_txn(1))));
+    let mut test_store = TestStore::with_config(config, Arc::new(backend));
+    test_store.apply_ok(internal_request(txn(txn_for_round(1))));
     let done = Arc::new(AtomicBool::new(false));
     let compacted = Arc::new(AtomicU64::new(0));
     let readers: Vec<_> = (0..2)
         .map(|_| {
-            let reader = log.store.reader();
+            let reader = test_store.store.reader();
             let done = done.clone();
             let compacted = compacted.clone();
             std::thread::spawn(move || read_until_done(&reader, &done, &compacted))
@@ -117,11 +117,13 @@ fn readers_see_only_complete_revisions_under_load() {
     let deadline = Instant::now() + Duration::from_secs(3);
     let mut number = 2;
     while Instant::now() < deadline || number < 50 {
-        let revision = log.apply(internal(txn(round_txn(number)))).revision;
+        let revision = test_store
+            .apply(internal_request(txn(txn_for_round(number))))
+            .revision;
         assert_eq!(revision, number as i64 + 1);
         if number % 10 == 0 {
             compacted.store(revision as u64 - 4, Release);
-            log.compact(revision - 4).unwrap();
+            test_store.compact(revision - 4).unwrap();
         }
         number += 1;
     }
@@ -130,29 +132,31 @@ fn readers_see_only_complete_revisions_under_load() {
         assert!(reader.join().unwrap() > 3);
     }
     // Finally, the compactions have deleted the rows, so the backend is small.
-    let last = log.store.reader().compact_revision();
-    let reader = log.store.reader();
-    eventually("compacted", || reader.finished_compaction() >= last);
-    log.store.flush().unwrap();
-    assert!(log.store.reader().size_in_use() < 40 * KEYS as u64 * 100);
-    log.store.close().unwrap();
+    let compact_revision = test_store.store.reader().compact_revision();
+    let reader = test_store.store.reader();
+    eventually("compacted", || {
+        reader.finished_compaction() >= compact_revision
+    });
+    test_store.store.flush().unwrap();
+    assert!(test_store.store.reader().size_in_use() < 40 * KEYS as u64 * 100);
+    test_store.store.close().unwrap();
 }
 
 /// The writes are applied between the steps of the count. They split blocks on both sides of its position.
 #[test]
 fn a_count_neither_blocks_nor_sees_concurrent_writes() {
     const TOTAL: usize = 20_000;
-    let mut log = TestStore::new();
+    let mut test_store = TestStore::new();
     let key = |number: usize| format!("/registry/{:08}", number % TOTAL);
     run_txn(
-        &mut log,
+        &mut test_store,
         request::txn((0..TOTAL).map(|index| put(&key(index), "v"))),
     );
-    let reader = log.store.reader();
+    let reader = test_store.store.reader();
     let count = request::count_only(all_keys_at(reader.revision()));
     // With a new key in every block, the count cannot skip any of them.
     for number in (0..TOTAL).step_by(50) {
-        log.put(&(key(number) + "x"), "v");
+        test_store.put(&(key(number) + "x"), "v");
     }
     let (pause_tx, pause_rx) = mpsc::channel();
     let reader = reader.with_cancellation(Cancellation::new(move |_| {
@@ -163,12 +167,12 @@ fn a_count_neither_blocks_nor_sees_concurrent_writes() {
     let mut steps = 0;
     for resume_tx in pause_rx {
         steps += 1;
-        let first = key(steps * 7919);
+        let first_key = key(steps * 7919);
         run_txn(
-            &mut log,
-            request::txn((0..70).map(|index| put(&format!("{first}/{index}"), "v"))),
+            &mut test_store,
+            request::txn((0..70).map(|index| put(&format!("{first_key}/{index}"), "v"))),
         );
-        log.delete(&first, "");
+        test_store.delete(&first_key, "");
         resume_tx.send(()).unwrap();
     }
     assert_eq!(counter.join().unwrap().unwrap().count, TOTAL as i64);
@@ -184,14 +188,14 @@ fn a_reader_never_combines_keys_and_permissions_of_different_entries() {
     let mut store = TestStore::new().store;
     let reader = store.reader();
     let done = AtomicBool::new(false);
-    let first = reader.auth().revision();
-    let roles = || reader.auth().revision() - first;
+    let initial_auth_revision = reader.auth().revision();
+    let role_count = || reader.auth().revision() - initial_auth_revision;
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !done.load(Acquire) {
-                let before = roles();
+                let before = role_count();
                 let puts = reader.revision() as u64 - 1;
-                let after = roles();
+                let after = role_count();
                 // The nth put comes after 2n - 1 roles and before the next role.
                 assert!(
                     2 * puts <= after + 1 && before <= 2 * puts + 1,
@@ -204,7 +208,7 @@ fn a_reader_never_combines_keys_and_permissions_of_different_entries() {
                 name: index.to_string().into(),
             };
             let request = match index % 3 {
-                2 => internal(put("key", "value")),
+                2 => internal_request(put("key", "value")),
                 _ => internal!(auth_role_add = role),
             };
             let request = InternalRaftRequest {

@@ -24,7 +24,7 @@ struct GatedBackend {
     commits: Mutex<Vec<Batch>>,
     closed: Mutex<bool>,
     opened: Condvar,
-    fail_at: AtomicUsize,
+    failing_commit: AtomicUsize,
 }
 
 impl GatedBackend {
@@ -42,7 +42,7 @@ impl Backend for GatedBackend {
         }
         let mut commits = self.commits.lock().unwrap();
         commits.push(batch.clone());
-        if commits.len() == self.fail_at.load(Acquire) {
+        if commits.len() == self.failing_commit.load(Acquire) {
             return Err(BackendError::Io(std::io::Error::other(
                 "no space left on device",
             )));
@@ -71,25 +71,25 @@ fn fast_flush_config() -> StoreConfig {
 }
 
 /// Writes a history with every kind of row, flushed in many batches.
-fn write_history(log: &mut TestStore) {
+fn write_history(test_store: &mut TestStore) {
     for round in 0..30 {
         let key = format!("k{}", round % 7);
-        log.put(&key, &format!("{round}"));
-        log.apply_ok(internal(txn(request::txn([
+        test_store.put(&key, &format!("{round}"));
+        test_store.apply_ok(internal_request(txn(request::txn([
             put(&format!("t{round}"), "x"),
             put("shared", &key),
             delete("k2", "k4"),
         ]))));
         if round % 5 == 0 {
-            log.grant(round + 1);
-            log.try_apply_bytes(bytes::Bytes::new()).unwrap();
+            test_store.grant(round + 1);
+            test_store.try_apply_bytes(bytes::Bytes::new()).unwrap();
         }
         if round % 9 == 8 {
-            let revision = log.store.reader().revision() - 3;
-            log.compact(revision).unwrap();
+            let revision = test_store.store.reader().revision() - 3;
+            test_store.compact(revision).unwrap();
         }
         if round % 3 == 0 {
-            log.store.flush().unwrap();
+            test_store.store.flush().unwrap();
         }
     }
 }
@@ -97,13 +97,13 @@ fn write_history(log: &mut TestStore) {
 #[test]
 fn after_any_commit_the_backend_is_the_state_after_some_entry() {
     let backend = Arc::new(GatedBackend::default());
-    let mut log = TestStore::with_config(fast_flush_config(), backend.clone());
-    write_history(&mut log);
-    log.store.flush().unwrap();
-    let expected = log.store.reader().hash_kv(0).unwrap();
-    let all_keys = log.format_range(&request::range("\0", "\0"));
-    let entries = std::mem::take(&mut log.entries);
-    log.store.close().unwrap();
+    let mut test_store = TestStore::with_config(fast_flush_config(), backend.clone());
+    write_history(&mut test_store);
+    test_store.store.flush().unwrap();
+    let expected = test_store.store.reader().hash_kv(0).unwrap();
+    let all_keys = test_store.format_range(&request::range("\0", "\0"));
+    let entries = std::mem::take(&mut test_store.entries);
+    test_store.store.close().unwrap();
 
     let commits = backend.commits.lock().unwrap().clone();
     assert!(commits.len() > 10, "{}", commits.len());
@@ -128,13 +128,16 @@ fn after_any_commit_the_backend_is_the_state_after_some_entry() {
             expected,
             "{commit_count} commits kept"
         );
-        let mut log = TestStore {
+        let mut test_store = TestStore {
             store,
             entries: Vec::new(),
         };
-        assert_eq!(log.format_range(&request::range("\0", "\0")), all_keys);
-        assert_eq!(log.store.reader().leases().read().len(), 6);
-        log.store.flush().unwrap();
+        assert_eq!(
+            test_store.format_range(&request::range("\0", "\0")),
+            all_keys
+        );
+        assert_eq!(test_store.store.reader().leases().read().len(), 6);
+        test_store.store.flush().unwrap();
     }
     assert!(indexes.is_sorted());
     assert_eq!(
@@ -146,9 +149,9 @@ fn after_any_commit_the_backend_is_the_state_after_some_entry() {
 #[test]
 fn a_batch_carries_index_and_term_with_its_rows() {
     let backend = Arc::new(GatedBackend::default());
-    let mut log = TestStore::with_config(fast_flush_config(), backend.clone());
-    log.put("k", "v");
-    log.store.flush().unwrap();
+    let mut test_store = TestStore::with_config(fast_flush_config(), backend.clone());
+    test_store.put("k", "v");
+    test_store.store.flush().unwrap();
     let commits = backend.commits.lock().unwrap().clone();
     let batch_with_row = commits
         .iter()
@@ -181,9 +184,9 @@ fn a_batch_carries_index_and_term_with_its_rows() {
 #[test]
 fn an_entry_without_rows_still_commits_the_consistent_index() {
     let backend = Arc::new(MemoryBackend::default());
-    let mut log = TestStore::with_config(fast_flush_config(), backend.clone());
-    log.try_apply_bytes(bytes::Bytes::new()).unwrap();
-    log.store.close().unwrap();
+    let mut test_store = TestStore::with_config(fast_flush_config(), backend.clone());
+    test_store.try_apply_bytes(bytes::Bytes::new()).unwrap();
+    test_store.store.close().unwrap();
     let row = backend
         .view()
         .unwrap()
@@ -195,31 +198,31 @@ fn an_entry_without_rows_still_commits_the_consistent_index() {
 #[test]
 fn a_failed_commit_is_reported_once_and_never_retried() {
     let backend = Arc::new(GatedBackend::default());
-    backend.fail_at.store(3, Release);
+    backend.failing_commit.store(3, Release);
     let (error_tx, error_rx) = mpsc::channel();
     let error_tx = Mutex::new(error_tx);
     let config = StoreConfig {
         on_fatal: Arc::new(move |error| error_tx.lock().unwrap().send(error).unwrap()),
         ..fast_flush_config()
     };
-    let mut log = TestStore::with_config(config, backend.clone());
+    let mut test_store = TestStore::with_config(config, backend.clone());
     let error = (0..10).find_map(|round| {
-        let request = internal(put("k", &format!("{round}")));
-        let outcome = log.try_apply(request).map(drop);
-        outcome.and_then(|()| log.store.flush()).err()
+        let request = internal_request(put("k", &format!("{round}")));
+        let outcome = test_store.try_apply(request).map(drop);
+        outcome.and_then(|()| test_store.store.flush()).err()
     });
     assert!(matches!(&error, Some(FatalError::Commit(text)) if text.contains("no space left")));
     assert_eq!(error_rx.recv_timeout(Duration::from_secs(10)).ok(), error);
     assert_eq!(
-        log.store.publish().err(),
+        test_store.store.publish().err(),
         error,
         "and the store goes nowhere from here"
     );
-    let durable = log.store.durable().load(Acquire);
-    drop(log);
+    let durable_index = test_store.store.durable().load(Acquire);
+    drop(test_store);
     assert_eq!(backend.commits.lock().unwrap().len(), 3);
     assert!(error_rx.try_recv().is_err());
-    assert!(durable < 3);
+    assert!(durable_index < 3);
 }
 
 #[test]
@@ -230,21 +233,21 @@ fn a_put_is_applied_quickly_while_the_backlog_is_not_full() {
         backlog_bytes_max: 2 << 20,
         ..fast_flush_config()
     };
-    let mut log = TestStore::with_config(config, backend.clone());
+    let mut test_store = TestStore::with_config(config, backend.clone());
     let put = [4 << 3 | 2, 0];
-    assert!(log.store.applies_quickly(&put));
+    assert!(test_store.store.applies_quickly(&put));
     assert!(
-        !log.store.applies_quickly(&[5 << 3 | 2, 0]),
+        !test_store.store.applies_quickly(&[5 << 3 | 2, 0]),
         "a range of deletes"
     );
     backend.set_gate_closed(true);
     for round in 0..3 {
-        log.put(&format!("k{round}"), &"x".repeat(500 << 10));
+        test_store.put(&format!("k{round}"), &"x".repeat(500 << 10));
     }
-    assert!(!log.store.applies_quickly(&put));
+    assert!(!test_store.store.applies_quickly(&put));
     backend.set_gate_closed(false);
-    log.store.flush().unwrap();
-    assert!(log.store.applies_quickly(&put));
+    test_store.store.flush().unwrap();
+    assert!(test_store.store.applies_quickly(&put));
 }
 
 #[test]
@@ -255,19 +258,19 @@ fn apply_waits_for_the_backend_when_the_backlog_is_full_and_not_before() {
         flush_bytes: 1024,
         ..fast_flush_config()
     };
-    let mut log = TestStore::with_config(config, backend.clone());
+    let mut test_store = TestStore::with_config(config, backend.clone());
     backend.set_gate_closed(true);
     // Some rows fit into the backlog, so apply does not wait for a commit.
     for round in 0..10 {
-        log.put(&format!("free{round}"), &"x".repeat(1024));
+        test_store.put(&format!("free{round}"), &"x".repeat(1024));
     }
     let (progress_tx, progress_rx) = mpsc::channel();
     let writer = std::thread::spawn(move || {
         for round in 0..200 {
-            log.put(&format!("k{round}"), &"x".repeat(1024));
+            test_store.put(&format!("k{round}"), &"x".repeat(1024));
             progress_tx.send(round).unwrap();
         }
-        log
+        test_store
     });
     // Apply stops at the limit. Reads continue.
     let mut last_round = 0;
@@ -281,54 +284,64 @@ fn apply_waits_for_the_backend_when_the_backlog_is_full_and_not_before() {
     }
     assert!(last_round < 100, "{last_round}");
     backend.set_gate_closed(false);
-    let log = writer.join().unwrap();
-    assert_eq!(log.store.reader().revision(), 211);
-    log.store.close().unwrap();
+    let test_store = writer.join().unwrap();
+    assert_eq!(test_store.store.reader().revision(), 211);
+    test_store.store.close().unwrap();
 }
 
 #[test]
 fn unflushed_changes_can_be_read() {
     let backend = Arc::new(GatedBackend::default());
-    let mut log = TestStore::with_config(fast_flush_config(), backend.clone());
-    log.put("a", "old");
-    log.store.flush().unwrap();
+    let mut test_store = TestStore::with_config(fast_flush_config(), backend.clone());
+    test_store.put("a", "old");
+    test_store.store.flush().unwrap();
     backend.set_gate_closed(true);
-    log.put("a", "new");
-    log.put("b", "1");
-    assert_eq!(log.format_range(&request::range("\0", "\0")), "a=new b=1");
-    let hash = log.store.reader().hash_kv(0).unwrap();
-    let image = log.store.image().unwrap();
+    test_store.put("a", "new");
+    test_store.put("b", "1");
+    assert_eq!(
+        test_store.format_range(&request::range("\0", "\0")),
+        "a=new b=1"
+    );
+    let hash = test_store.store.reader().hash_kv(0).unwrap();
+    let image = test_store.store.image().unwrap();
     assert_eq!(
         image.index(),
         1,
         "an image is the last commit, without waiting for the next"
     );
     backend.set_gate_closed(false);
-    log.store.flush().unwrap();
-    assert_eq!(log.store.reader().hash_kv(0).unwrap(), hash);
-    assert_eq!(log.store.image().unwrap().index(), 3);
+    test_store.store.flush().unwrap();
+    assert_eq!(test_store.store.reader().hash_kv(0).unwrap(), hash);
+    assert_eq!(test_store.store.image().unwrap().index(), 3);
 }
 
 #[test]
 fn a_snapshot_has_all_applied_entries() {
     let backend = Arc::new(GatedBackend::default());
-    let mut log = TestStore::with_config(fast_flush_config(), backend.clone());
-    assert_eq!(log.store.snapshot(), None);
+    let mut test_store = TestStore::with_config(fast_flush_config(), backend.clone());
+    assert_eq!(test_store.store.snapshot(), None);
     backend.set_gate_closed(true);
-    log.put("a", "1");
-    log.store
+    test_store.put("a", "1");
+    test_store
+        .store
         .set_conf_state(2, 1, &raftpb::voters(&[1]))
         .unwrap();
-    let before_commit = log.store.snapshot().unwrap();
+    let before_commit = test_store.store.snapshot().unwrap();
     assert_eq!(before_commit.index(), 2);
     backend.set_gate_closed(false);
-    log.store.flush().unwrap();
-    assert_eq!(log.store.durable_snapshot().unwrap(), Some(before_commit));
+    test_store.store.flush().unwrap();
+    assert_eq!(
+        test_store.store.durable_snapshot().unwrap(),
+        Some(before_commit)
+    );
 }
 
 #[test]
 fn a_store_that_never_flushed_has_no_image() {
-    let log = TestStore::new();
-    assert!(matches!(log.store.image(), Err(kvstore::ImageError::Empty)));
-    assert_eq!(log.store.durable_snapshot().unwrap(), None);
+    let test_store = TestStore::new();
+    assert!(matches!(
+        test_store.store.image(),
+        Err(kvstore::ImageError::Empty)
+    ));
+    assert_eq!(test_store.store.durable_snapshot().unwrap(), None);
 }

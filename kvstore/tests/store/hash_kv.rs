@@ -48,11 +48,12 @@ impl Row {
 /// Returns the rows up to `revision` that a compaction at `revision` retains. `with_tombstones` includes the tombstones
 /// written by that revision itself, which stay in the database but are not part of any hash.
 fn retained_rows(rows: &[Row], revision: i64, with_tombstones: bool) -> BTreeSet<Vec<u8>> {
-    let mut last = BTreeMap::new();
+    let mut latest_rows = BTreeMap::new();
     for row in rows.iter().filter(|row| row.main() <= revision) {
-        last.insert(row.key(), row);
+        latest_rows.insert(row.key(), row);
     }
-    last.into_values()
+    latest_rows
+        .into_values()
         .filter(|row| !row.is_tombstone() || (with_tombstones && row.main() == revision))
         .map(|row| row.row_key.clone())
         .collect()
@@ -67,14 +68,20 @@ fn rows_after_compaction(rows: &[Row], revision: i64) -> Vec<Row> {
     remaining.cloned().collect()
 }
 
-/// The hash of the existing rows up to `revision`, after a compaction at `compact`.
-fn checksum(rows: &[Row], compact: i64, revision: i64, retained: &BTreeSet<Vec<u8>>) -> u32 {
+/// The hash of the existing rows up to `revision`, after a compaction at `compact_revision`.
+fn checksum(
+    rows: &[Row],
+    compact_revision: i64,
+    revision: i64,
+    retained: &BTreeSet<Vec<u8>>,
+) -> u32 {
     let mut hash = crc32c::crc32c(b"key");
     for row in rows.iter().filter(|row| row.main() <= revision) {
-        let superseded =
-            row.main() <= compact && !retained.is_empty() && !retained.contains(&row.row_key);
+        let superseded = row.main() <= compact_revision
+            && !retained.is_empty()
+            && !retained.contains(&row.row_key);
         // Older members do not have this row.
-        let newer_only = row.main() == compact && row.is_tombstone();
+        let newer_only = row.main() == compact_revision && row.is_tombstone();
         if !superseded && !newer_only {
             hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, &row.row_key), &row.value);
         }
@@ -82,12 +89,12 @@ fn checksum(rows: &[Row], compact: i64, revision: i64, retained: &BTreeSet<Vec<u
     hash
 }
 
-/// Returns the hash that a member reports if it has the full `history` and was last compacted at `compact`.
-fn expected_hash(history: &[Row], compact: i64, revision: i64) -> u32 {
-    let rows = rows_after_compaction(history, compact);
+/// Returns the hash that a member reports if it has the full `history` and was last compacted at `compact_revision`.
+fn expected_hash(history: &[Row], compact_revision: i64, revision: i64) -> u32 {
+    let rows = rows_after_compaction(history, compact_revision);
     checksum(
         &rows,
-        compact,
+        compact_revision,
         revision,
         &retained_rows(&rows, revision, false),
     )
@@ -121,7 +128,7 @@ fn rows(backend: &MemoryBackend) -> Vec<Row> {
 
 /// A store whose rows can be inspected, and one with the same history that is never compacted.
 struct StorePair {
-    log: TestStore,
+    subject: TestStore,
     backend: Arc<MemoryBackend>,
     uncompacted: TestStore,
     uncompacted_backend: Arc<MemoryBackend>,
@@ -136,7 +143,7 @@ impl StorePair {
             ..config()
         };
         StorePair {
-            log: TestStore::with_config(fast_flush_config(), Arc::clone(&backend) as _),
+            subject: TestStore::with_config(fast_flush_config(), Arc::clone(&backend) as _),
             backend,
             uncompacted: TestStore::with_config(
                 fast_flush_config(),
@@ -148,17 +155,17 @@ impl StorePair {
 
     fn put(&mut self, key: &str, value: &str) -> i64 {
         self.uncompacted.put(key, value);
-        self.log.put(key, value)
+        self.subject.put(key, value)
     }
 
     fn delete(&mut self, key: &str, end: &str) -> i64 {
         self.uncompacted.delete(key, end);
-        self.log.delete(key, end);
+        self.subject.delete(key, end);
         self.current_revision()
     }
 
     fn current_revision(&self) -> i64 {
-        self.log.store.reader().revision()
+        self.subject.store.reader().revision()
     }
 
     fn history(&mut self) -> Vec<Row> {
@@ -167,7 +174,7 @@ impl StorePair {
     }
 
     fn hash(&self, revision: i64) -> Result<KeyValueHash, ApplyError> {
-        self.log
+        self.subject
             .store
             .reader()
             .hash_kv(revision)
@@ -176,29 +183,29 @@ impl StorePair {
 
     /// Waits until the rows of the last compaction are deleted.
     fn wait_for_compaction(&mut self) {
-        let reader = self.log.store.reader();
+        let reader = self.subject.store.reader();
         while reader.finished_compaction() < reader.compact_revision() {
             std::thread::yield_now();
         }
-        self.log.store.flush().unwrap();
+        self.subject.store.flush().unwrap();
     }
 
     /// Checks every readable revision, except those of compactions, which have stored hashes.
     fn check(&mut self) {
         let history = self.history();
-        let compact = self.log.store.reader().compact_revision();
+        let compact_revision = self.subject.store.reader().compact_revision();
         let current = self.current_revision();
-        for revision in (compact + 1).max(1)..=current {
+        for revision in (compact_revision + 1).max(1)..=current {
             let expected = KeyValueHash {
-                hash: expected_hash(&history, compact, revision),
-                compact_revision: compact,
+                hash: expected_hash(&history, compact_revision, revision),
+                compact_revision,
                 revision,
             };
             assert_eq!(self.hash(revision), Ok(expected));
         }
         assert_eq!(
             self.hash(0).unwrap().hash,
-            expected_hash(&history, compact, current)
+            expected_hash(&history, compact_revision, current)
         );
     }
 }
@@ -206,15 +213,18 @@ impl StorePair {
 #[test]
 fn a_key_that_is_deleted_and_recreated_in_the_hashed_revision_counts_as_deleted() {
     let mut stores = StorePair::new();
-    let compact = stores.put("a", "old");
-    stores.log.compact(compact).unwrap();
-    for log in [&mut stores.log, &mut stores.uncompacted] {
-        run_txn(log, request::txn([delete("a", "\0"), put("a", "new")]));
+    let compact_revision = stores.put("a", "old");
+    stores.subject.compact(compact_revision).unwrap();
+    for test_store in [&mut stores.subject, &mut stores.uncompacted] {
+        run_txn(
+            test_store,
+            request::txn([delete("a", "\0"), put("a", "new")]),
+        );
     }
     // etcd finds no row to keep, so it also hashes the superseded one.
     let expected = checksum(
         &stores.history(),
-        compact,
+        compact_revision,
         stores.current_revision(),
         &BTreeSet::new(),
     );
@@ -224,21 +234,21 @@ fn a_key_that_is_deleted_and_recreated_in_the_hashed_revision_counts_as_deleted(
 #[test]
 fn every_revision_hashes_correctly_during_and_after_compaction() {
     for seed in 0..30 {
-        let mut random = SmallRng::seed_from_u64(seed);
+        let mut rng = SmallRng::seed_from_u64(seed);
         let mut stores = StorePair::new();
         let mut compacted_at = NEVER_COMPACTED;
         for step in 0..60 {
-            let key = ["a", "b", "c"][random.random_range(0..3)];
-            match random.random_range(0..10) {
+            let key = ["a", "b", "c"][rng.random_range(0..3)];
+            match rng.random_range(0..10) {
                 0..5 => drop(stores.put(key, &step.to_string())),
                 5..8 => drop(stores.delete(key, "")),
                 // Deletes everything. A hash then skips no rows.
                 8 => drop(stores.delete("a", "z")),
                 _ => {
                     let revision =
-                        random.random_range(compacted_at.max(0)..=stores.current_revision());
+                        rng.random_range(compacted_at.max(0)..=stores.current_revision());
                     if revision > compacted_at.max(0) {
-                        stores.log.compact(revision).unwrap();
+                        stores.subject.compact(revision).unwrap();
                         compacted_at = revision;
                         stores.check();
                         stores.wait_for_compaction();
@@ -268,7 +278,7 @@ fn a_tombstone_at_the_compaction_stays_in_the_database_but_in_no_hash() {
             stores.put("stays", "1");
         }
         let revision = stores.delete("gone", "");
-        stores.log.compact(revision).unwrap();
+        stores.subject.compact(revision).unwrap();
         stores.wait_for_compaction();
         let remaining = rows(&stores.backend);
         assert!(
@@ -284,11 +294,11 @@ fn a_tombstone_at_the_compaction_stays_in_the_database_but_in_no_hash() {
             .collect();
         let nothing_retained = BTreeSet::new();
         stores.put("last", "1");
-        let later = stores
+        let later_rows = stores
             .history()
             .into_iter()
             .filter(|row| row.main() > revision);
-        let rows: Vec<_> = without_tombstones.into_iter().chain(later).collect();
+        let rows: Vec<_> = without_tombstones.into_iter().chain(later_rows).collect();
         assert_eq!(
             stores.hash(0).unwrap().hash,
             checksum(
@@ -312,7 +322,7 @@ fn a_compaction_does_not_change_the_hash_at_its_revision() {
         let revision = stores.put("a", "last");
         stores.put("a", "newer");
         let before = stores.hash(revision).unwrap();
-        stores.log.compact(revision).unwrap();
+        stores.subject.compact(revision).unwrap();
         stores.wait_for_compaction();
         assert_eq!(stores.hash(revision), Ok(before));
     }
@@ -330,7 +340,7 @@ fn the_last_ten_compactions_keep_their_checksums() {
         } else {
             stores.current_revision()
         };
-        stores.log.compact(revision).unwrap();
+        stores.subject.compact(revision).unwrap();
         // A compaction stores no hash if the previous one is unfinished.
         stores.wait_for_compaction();
         compact_revisions.push(revision);
@@ -357,12 +367,12 @@ fn the_last_ten_compactions_keep_their_checksums() {
 fn hashes_computed_during_compactions_are_correct() {
     let mut stores = StorePair::new();
     let done = Arc::new(AtomicBool::new(false));
-    let hashes = Arc::new(AtomicUsize::new(0));
+    let hash_count = Arc::new(AtomicUsize::new(0));
     let threads: Vec<_> = (0..2)
         .map(|_| {
-            let reader = stores.log.store.reader();
+            let reader = stores.subject.store.reader();
             let done = done.clone();
-            let hashes = hashes.clone();
+            let hashes = hash_count.clone();
             std::thread::spawn(move || {
                 let mut responses = Vec::new();
                 while !done.load(Acquire) {
@@ -374,7 +384,7 @@ fn hashes_computed_during_compactions_are_correct() {
         })
         .collect();
     for round in 0.. {
-        if round >= 400 && hashes.load(Relaxed) >= 200 {
+        if round >= 400 && hash_count.load(Relaxed) >= 200 {
             break;
         }
         stores.put(&format!("k{}", round % 7), &round.to_string());
@@ -383,7 +393,7 @@ fn hashes_computed_during_compactions_are_correct() {
         }
         if round % 3 == 2 {
             let revision = stores.current_revision() - round % 2;
-            stores.log.compact(revision).unwrap();
+            stores.subject.compact(revision).unwrap();
         }
     }
     done.store(true, Release);
@@ -407,18 +417,18 @@ fn hashes_computed_during_compactions_are_correct() {
 #[test]
 fn a_large_store_hashes_a_compacted_revision_as_after_a_restart() {
     let backend = Arc::new(MemoryBackend::default());
-    let mut log = TestStore::with_backend(backend.clone());
-    log.store.hash_compactions_up_to(1 << 20);
-    let reader = log.store.reader();
+    let mut test_store = TestStore::with_backend(backend.clone());
+    test_store.store.hash_compactions_up_to(1 << 20);
+    let reader = test_store.store.reader();
     for bytes in [1, 2 << 20] {
-        let revision = log.put("k", &"v".repeat(bytes));
-        log.store.flush().unwrap();
-        log.compact(revision).unwrap();
+        let revision = test_store.put("k", &"v".repeat(bytes));
+        test_store.store.flush().unwrap();
+        test_store.compact(revision).unwrap();
         eventually("compacted", || reader.finished_compaction() == revision);
         assert_eq!(reader.compaction_hashes().len(), 1);
     }
     let hash = reader.hash_kv(3).unwrap();
-    log.store.close().unwrap();
+    test_store.store.close().unwrap();
     assert_eq!(
         TestStore::with_backend(backend)
             .store

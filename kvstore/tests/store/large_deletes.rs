@@ -19,7 +19,7 @@ use testkit::{request, wait::eventually};
 
 use crate::common::*;
 
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a configuration that commits only on an explicit flush or a compaction.
 fn manual_flush_config() -> StoreConfig {
@@ -34,28 +34,31 @@ fn manual_flush_config() -> StoreConfig {
 #[test]
 fn the_write_buffer_and_the_file_hold_the_same_history() {
     let backend = Arc::new(MemoryBackend::default());
-    let mut log = TestStore::with_config(manual_flush_config(), backend.clone());
+    let mut test_store = TestStore::with_config(manual_flush_config(), backend.clone());
     // Long keys fill several runs.
     let key = |number: usize| format!("{number:0300}");
     for number in 0..9000 {
-        log.put(&key(number), "old");
+        test_store.put(&key(number), "old");
     }
-    log.store.flush().unwrap();
-    let main = log.store.reader().revision() + 1;
+    test_store.store.flush().unwrap();
+    let main = test_store.store.reader().revision() + 1;
     let mut operations = Vec::new();
     let mut expected = Vec::new();
     // The first two lengths are on either side of the threshold for packing.
     for keys in [0..1024, 1024..2049, 2049..7000, 7000..9000] {
-        let other = format!("put{}", keys.start);
-        operations.extend([put(&other, "new"), delete(&key(keys.start), &key(keys.end))]);
-        expected.push((EventKind::Put, other));
+        let put_key = format!("put{}", keys.start);
+        operations.extend([
+            put(&put_key, "new"),
+            delete(&key(keys.start), &key(keys.end)),
+        ]);
+        expected.push((EventKind::Put, put_key));
         expected.extend(keys.map(|number| (EventKind::Delete, key(number))));
     }
-    run_txn(&mut log, request::txn(operations));
-    log.put(&key(8000), "again");
+    run_txn(&mut test_store, request::txn(operations));
+    test_store.put(&key(8000), "again");
 
-    let check = |log: &TestStore| {
-        let events = log.events(main);
+    let check = |test_store: &TestStore| {
+        let events = test_store.events(main);
         assert_eq!(
             events.partition_point(|event| event.revision().main == main),
             expected.len()
@@ -67,21 +70,21 @@ fn the_write_buffer_and_the_file_hold_the_same_history() {
             );
             assert_eq!(event.key_value().key, key.as_bytes());
         }
-        assert_eq!(log.events(main + 1).len(), 1);
+        assert_eq!(test_store.events(main + 1).len(), 1);
         let revisions = [main - 1, main, main + 1];
         let count = |revision| {
-            read_range(log, &request::range_at("0", "z", revision))
+            read_range(test_store, &request::range_at("0", "z", revision))
                 .kvs
                 .len()
         };
         assert_eq!(revisions.map(count), [9000, 4, 5]);
-        revisions.map(|revision| log.store.reader().hash_kv(revision).unwrap())
+        revisions.map(|revision| test_store.store.reader().hash_kv(revision).unwrap())
     };
-    let hashes = check(&log);
-    assert!(log.store.reader().uncommitted_bytes() > 9000 * 300);
-    log.store.flush().unwrap();
-    assert_eq!(check(&log), hashes);
-    log.store.close().unwrap();
+    let hashes = check(&test_store);
+    assert!(test_store.store.reader().uncommitted_bytes() > 9000 * 300);
+    test_store.store.flush().unwrap();
+    assert_eq!(check(&test_store), hashes);
+    test_store.store.close().unwrap();
     assert_eq!(check(&TestStore::with_backend(backend)), hashes);
 }
 
@@ -99,11 +102,11 @@ impl Backend for SteppedBackend {
     }
 
     fn commit_below(&self, batch: &Batch, limit: u64) -> Result<CommitOutcome, BackendError> {
-        let (reply, verdict) = mpsc::channel();
-        drop(self.batches.send(reply));
-        match verdict.recv_timeout(DEADLINE) {
+        let (outcome_tx, outcome_rx) = mpsc::channel();
+        drop(self.batches.send(outcome_tx));
+        match outcome_rx.recv_timeout(TIMEOUT) {
             Ok(CommitOutcome::Committed) | Err(_) => self.inner.commit_below(batch, limit),
-            Ok(declined) => Ok(declined),
+            Ok(outcome) => Ok(outcome),
         }
     }
 
@@ -149,12 +152,12 @@ fn a_large_delete_that_makes_progress_does_not_look_like_a_stalled_commit() {
         batches: mpsc::channel().0,
         observer: Mutex::default(),
     });
-    let mut log = TestStore::with_config(manual_flush_config(), backend.clone());
+    let mut test_store = TestStore::with_config(manual_flush_config(), backend.clone());
     let puts = (0..1500).map(|key| put(&format!("{key:04}"), "value"));
-    run_txn(&mut log, request::txn(puts));
-    *backend.observer.lock().unwrap() = Some(log.store.reader().clone());
-    run_txn(&mut log, request::txn([delete("0", "z")]));
-    log.store.flush().unwrap();
+    run_txn(&mut test_store, request::txn(puts));
+    *backend.observer.lock().unwrap() = Some(test_store.store.reader().clone());
+    run_txn(&mut test_store, request::txn([delete("0", "z")]));
+    test_store.store.flush().unwrap();
     assert!(backend.observer.lock().unwrap().is_none());
 }
 
@@ -173,21 +176,21 @@ fn rows_after_compaction(store: &mut Store, backend: &dyn Backend, revision: i64
     });
     store.flush().unwrap();
     let mut rows = Vec::new();
-    let scanned = backend
+    let scan_result = backend
         .view()
         .unwrap()
         .scan(Bucket::Key, ALL_ROWS, &mut |key, _| {
             rows.push(key.to_vec());
             ControlFlow::Continue(())
         });
-    scanned.unwrap();
+    scan_result.unwrap();
     rows
 }
 
 #[test]
 fn a_compaction_batch_may_coincide_with_a_large_delete() {
     const KEYS: u32 = 1500;
-    for verdict in [
+    for outcome in [
         CommitOutcome::Committed,
         CommitOutcome::TooLarge,
         CommitOutcome::Held,
@@ -198,7 +201,7 @@ fn a_compaction_batch_may_coincide_with_a_large_delete() {
             batches,
             observer: Mutex::default(),
         });
-        let mut log = TestStore::with_config(
+        let mut test_store = TestStore::with_config(
             StoreConfig {
                 compaction_batch_rows: 1000,
                 ..manual_flush_config()
@@ -207,43 +210,43 @@ fn a_compaction_batch_may_coincide_with_a_large_delete() {
         );
         for value in ["old", "new"] {
             let puts = (0..KEYS).map(|key| put(&format!("{key:04}"), value));
-            run_txn(&mut log, request::txn(puts));
+            run_txn(&mut test_store, request::txn(puts));
         }
-        let revision = log.store.reader().revision();
-        log.compact(revision).unwrap();
+        let revision = test_store.store.reader().revision();
+        test_store.compact(revision).unwrap();
 
         // The delete arrives during the first batch, so it is flushed together with the second, which is the last.
-        let first = paused_batches.recv_timeout(DEADLINE).unwrap();
-        assert_eq!(log.delete("0", "z"), i64::from(KEYS));
-        let delete_index = log.store.applied().0;
-        let before = crash_copy(&*backend);
-        first.send(CommitOutcome::Committed).unwrap();
-        let last = paused_batches.recv_timeout(DEADLINE).unwrap();
-        let between = crash_copy(&*backend);
-        assert_eq!(log.store.durable().load(Acquire), delete_index - 1);
-        last.send(verdict).unwrap();
-        if verdict != CommitOutcome::Committed {
-            let _retry = paused_batches.recv_timeout(DEADLINE).unwrap();
-            assert_eq!(log.store.durable().load(Acquire), delete_index);
-            assert!(log.store.reader().finished_compaction() < revision);
+        let first_batch = paused_batches.recv_timeout(TIMEOUT).unwrap();
+        assert_eq!(test_store.delete("0", "z"), i64::from(KEYS));
+        let delete_index = test_store.store.applied().0;
+        let copy_before_batches = crash_copy(&*backend);
+        first_batch.send(CommitOutcome::Committed).unwrap();
+        let last_batch = paused_batches.recv_timeout(TIMEOUT).unwrap();
+        let copy_between_batches = crash_copy(&*backend);
+        assert_eq!(test_store.store.durable().load(Acquire), delete_index - 1);
+        last_batch.send(outcome).unwrap();
+        if outcome != CommitOutcome::Committed {
+            let _retry = paused_batches.recv_timeout(TIMEOUT).unwrap();
+            assert_eq!(test_store.store.durable().load(Acquire), delete_index);
+            assert!(test_store.store.reader().finished_compaction() < revision);
         }
         drop(paused_batches);
 
         let puts = (0..KEYS).map(|sub| Revision::new(revision, sub).row_key().to_vec());
         let tombstone = |sub| [&Revision::new(revision + 1, sub).row_key()[..], b"t"].concat();
         let expected: Vec<_> = puts.chain((0..KEYS).map(tombstone)).collect();
-        assert!(rows_after_compaction(&mut log.store, &*backend, revision) == expected);
-        assert_eq!(log.events(revision + 1).len(), KEYS as usize);
-        let hash = log.store.reader().hash_kv(0).unwrap();
-        for (file, applied) in [
-            (before, delete_index - 1),
-            (between, delete_index),
+        assert!(rows_after_compaction(&mut test_store.store, &*backend, revision) == expected);
+        assert_eq!(test_store.events(revision + 1).len(), KEYS as usize);
+        let hash = test_store.store.reader().hash_kv(0).unwrap();
+        for (file, applied_index) in [
+            (copy_before_batches, delete_index - 1),
+            (copy_between_batches, delete_index),
             (crash_copy(&*backend), delete_index),
         ] {
             let mut store = Store::open_on(config(), file.clone()).unwrap();
-            assert_eq!(store.applied().0, applied);
+            assert_eq!(store.applied().0, applied_index);
             store
-                .apply(delete_index, 1, log.entries.last().unwrap())
+                .apply(delete_index, 1, test_store.entries.last().unwrap())
                 .unwrap();
             assert!(rows_after_compaction(&mut store, &*file, revision) == expected);
             assert_eq!(store.reader().hash_kv(0).unwrap(), hash);

@@ -30,8 +30,8 @@ fn checkpoint(id: i64, remaining_ttl: i64) -> InternalRaftRequest {
 
 #[test]
 fn every_lease_change_is_reported_to_the_timers() {
-    let mut log = TestStore::new();
-    let mut change = |request| log.apply(request).leases;
+    let mut test_store = TestStore::new();
+    let mut change = |request| test_store.apply(request).leases;
     let granted = LeaseChange::Granted { id: 7, ttl_s: 2 };
     assert_eq!(change(grant(7, 1)), Some(granted));
     assert_eq!(change(grant(7, 1)), None, "it exists");
@@ -50,8 +50,8 @@ fn a_lease_granted_over_the_quota_has_a_timer_too() {
         quota_bytes: 1,
         ..config()
     };
-    let mut log = TestStore::with_config(tiny_quota, Arc::new(MemoryBackend::default()));
-    let applied = log.apply(grant(7, 60));
+    let mut test_store = TestStore::with_config(tiny_quota, Arc::new(MemoryBackend::default()));
+    let applied = test_store.apply(grant(7, 60));
     assert_eq!(applied.outcome, Err(ApplyError::NoSpace));
     let granted = LeaseChange::Granted { id: 7, ttl_s: 60 };
     assert_eq!(applied.leases, Some(granted));
@@ -65,10 +65,10 @@ fn checkpoints_are_stored_below_3_6_only_if_configured() {
             persist_lease_checkpoints: persist,
             ..config()
         };
-        let mut log = TestStore::with_config(config, backend.clone());
-        log.apply_ok(grant(7, 900));
-        log.apply_ok(checkpoint(7, 600));
-        log.store.flush().unwrap();
+        let mut test_store = TestStore::with_config(config, backend.clone());
+        test_store.apply_ok(grant(7, 900));
+        test_store.apply_ok(checkpoint(7, 600));
+        test_store.store.flush().unwrap();
         let stored = Leases::load(&*backend.view().unwrap(), 2).unwrap();
         let remaining = stored.get(7).unwrap().remaining_s();
         assert_eq!(remaining, if persist { 600 } else { 900 });

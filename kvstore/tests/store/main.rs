@@ -18,7 +18,7 @@ mod model;
 mod mvcc_rules;
 #[cfg(target_os = "linux")]
 mod opening;
-mod received;
+mod received_database;
 mod snapshot;
 mod space;
 mod transactions;

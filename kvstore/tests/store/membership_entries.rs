@@ -200,12 +200,12 @@ fn a_configuration_change_is_committed_immediately() {
 fn a_replayed_conf_change_has_its_original_result() {
     let backend = Arc::new(MemoryBackend::default());
     let mut store = Store::open_on(fast_flush_config(), backend.clone()).unwrap();
-    let all = entries();
-    let first = apply_all(&mut store, &all);
+    let all_entries = entries();
+    let original_results = apply_all(&mut store, &all_entries);
     // A snapshot after the first six entries.
     let partial_backend = Arc::new(MemoryBackend::default());
     let mut partial_store = Store::open_on(fast_flush_config(), partial_backend).unwrap();
-    apply_all(&mut partial_store, &all[..6]);
+    apply_all(&mut partial_store, &all_entries[..6]);
     partial_store.flush().unwrap();
     let snapshot: Snapshot = partial_store.durable_snapshot().unwrap().unwrap();
     assert_eq!(snapshot.metadata.as_ref().unwrap().index, 6);
@@ -215,7 +215,7 @@ fn a_replayed_conf_change_has_its_original_result() {
     // Raft starts without a snapshot and replays all changes.
     let mut store = Store::open_on(fast_flush_config(), backend.clone()).unwrap();
     store.begin_replay(None).unwrap();
-    assert_eq!(apply_all(&mut store, &all), first);
+    assert_eq!(apply_all(&mut store, &all_entries), original_results);
     assert_eq!(
         store.reader().members(),
         members,
@@ -227,7 +227,7 @@ fn a_replayed_conf_change_has_its_original_result() {
     let mut store = Store::open_on(fast_flush_config(), backend).unwrap();
     store.begin_replay(Some(&snapshot)).unwrap();
     let mut results = Vec::new();
-    for (index, entry) in (1..).zip(&all).skip(6) {
+    for (index, entry) in (1..).zip(&all_entries).skip(6) {
         match entry {
             Normal(data) => drop(store.apply(index, 1, data).unwrap()),
             Change(change) => {
@@ -238,7 +238,7 @@ fn a_replayed_conf_change_has_its_original_result() {
             }
         }
     }
-    assert_eq!(results, first[4..]);
+    assert_eq!(results, original_results[4..]);
     assert_eq!(
         store.reader().conf_state().voters,
         [1],
@@ -258,8 +258,8 @@ fn members_and_configuration_are_corrected_from_the_log() {
         context: r#"{"id":1,"peerURLs":["http://127.0.0.1:99"]}"#.into(),
         ..add(1, ConfChangeType::AddNode)
     };
-    let mut all = entries();
-    all.extend([
+    let mut all_entries = entries();
+    all_entries.extend([
         Change(promotion),
         Change(url_update),
         Normal(publish_attributes(3, "three")),
@@ -267,36 +267,36 @@ fn members_and_configuration_are_corrected_from_the_log() {
     ]);
     let backend = Arc::new(MemoryBackend::default());
     let mut store = Store::open_on(fast_flush_config(), backend.clone()).unwrap();
-    apply_all(&mut store, &all);
+    apply_all(&mut store, &all_entries);
     let expected = store.reader().members();
     assert_eq!(expected.len(), 3);
     store.close().unwrap();
 
     let log: Vec<_> = (1..)
-        .zip(&all)
+        .zip(&all_entries)
         .map(|(index, entry)| entry.to_raft_entry(index))
         .collect();
     for snapshot_index in [0, 6, log.len()] {
-        let snapshot = snapshot_after(&all[..snapshot_index]);
-        let mut stale = Batch::default();
+        let snapshot = snapshot_after(&all_entries[..snapshot_index]);
+        let mut stale_rows = Batch::default();
         let learner = r#"{"id":3,"peerURLs":["http://127.0.0.1:3"],"isLearner":true}"#;
-        stale.put(Bucket::Members, "3", learner);
-        stale.put(
+        stale_rows.put(Bucket::Members, "3", learner);
+        stale_rows.put(
             Bucket::Members,
             "1",
             r#"{"id":1,"peerURLs":["http://127.0.0.1:1"]}"#,
         );
-        stale.put(
+        stale_rows.put(
             Bucket::Members,
             "7",
             r#"{"id":7,"peerURLs":["http://127.0.0.1:7"]}"#,
         );
-        stale.put(
+        stale_rows.put(
             Bucket::Meta,
             "confState",
             r#"{"voters":[7],"auto_leave":false}"#,
         );
-        backend.commit(&stale).unwrap();
+        backend.commit(&stale_rows).unwrap();
 
         let mut store = Store::open_on(fast_flush_config(), backend.clone()).unwrap();
         assert_ne!(store.reader().members(), expected);
@@ -332,24 +332,24 @@ fn the_configuration_comes_from_the_log_even_if_its_snapshot_has_no_document() {
         apply_all(&mut store, &log);
         let expected = store.reader().conf_state();
         store.close().unwrap();
-        let mut stale = Batch::default();
-        stale.put(
+        let mut stale_rows = Batch::default();
+        stale_rows.put(
             Bucket::Meta,
             "confState",
             r#"{"voters":[77],"auto_leave":false}"#,
         );
-        backend.commit(&stale).unwrap();
+        backend.commit(&stale_rows).unwrap();
 
         let mut store = Store::open_on(fast_flush_config(), backend).unwrap();
         assert_eq!(store.reader().conf_state().voters, [77]);
         let mut snapshot = snapshot_after(&log[..snapshot_index]).unwrap();
         snapshot.data.clear();
-        let logged: Vec<_> = (1..)
+        let raft_entries: Vec<_> = (1..)
             .zip(&log)
             .map(|(index, entry)| entry.to_raft_entry(index))
             .collect();
-        let corrected = store.correct_membership(Some(&snapshot), &logged[snapshot_index..]);
-        corrected.unwrap();
+        let result = store.correct_membership(Some(&snapshot), &raft_entries[snapshot_index..]);
+        result.unwrap();
         let actual = store.reader().conf_state();
         assert_eq!(
             (&actual.voters, &actual.learners),
@@ -433,8 +433,8 @@ fn a_published_name_need_not_be_utf8() {
 
 #[test]
 fn attributes_of_an_unknown_member_are_fatal() {
-    let mut log = TestStore::new();
-    let outcome = log.try_apply_bytes(publish_attributes(5, "five"));
+    let mut test_store = TestStore::new();
+    let outcome = test_store.try_apply_bytes(publish_attributes(5, "five"));
     assert!(matches!(
         outcome,
         Err(FatalError::Impossible { index: 1, .. })
@@ -444,9 +444,9 @@ fn attributes_of_an_unknown_member_are_fatal() {
 #[test]
 fn the_schema_version_follows_the_cluster_version() {
     let backend = Arc::new(MemoryBackend::default());
-    let mut log = TestStore::with_backend(backend.clone());
-    let storage_version = |log: &mut TestStore| {
-        log.store.flush().unwrap();
+    let mut test_store = TestStore::with_backend(backend.clone());
+    let storage_version = |test_store: &mut TestStore| {
+        test_store.store.flush().unwrap();
         let row = backend
             .view()
             .unwrap()
@@ -455,7 +455,7 @@ fn the_schema_version_follows_the_cluster_version() {
         row.map(|row| String::from_utf8(row).unwrap())
     };
     for (version, expected) in [("3.5.0", None), ("3.6.0", Some("3.6.0")), ("3.5.0", None)] {
-        let applied = log.apply(internal!(
+        let applied = test_store.apply(internal!(
             cluster_version_set = ClusterVersionSetRequest {
                 ver: version.into(),
             }
@@ -465,7 +465,7 @@ fn the_schema_version_follows_the_cluster_version() {
             applied.duty,
             Some(SideEffect::ClusterVersion { .. })
         ));
-        assert_eq!(storage_version(&mut log).as_deref(), expected);
+        assert_eq!(storage_version(&mut test_store).as_deref(), expected);
     }
 }
 

@@ -87,7 +87,7 @@ fn key() -> impl Strategy<Value = Vec<u8>> {
     proptest::collection::vec(prop_oneof![Just(0u8), Just(b'a'), Just(b'b')], 1..4)
 }
 
-fn end() -> impl Strategy<Value = Vec<u8>> {
+fn range_end() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![2 => Just(vec![]), 1 => Just(vec![0]), 3 => key()]
 }
 
@@ -96,7 +96,7 @@ fn change() -> impl Strategy<Value = Change> {
     prop_oneof![
         4 => (key(), value, prop_oneof![3 => Just(0), 1 => Just(LEASE)])
             .prop_map(|(key, value, lease)| Change::Put(key, value, lease)),
-        1 => (key(), end()).prop_map(|(key, end)| Change::Delete(key, end)),
+        1 => (key(), range_end()).prop_map(|(key, end)| Change::Delete(key, end)),
     ]
 }
 
@@ -131,22 +131,22 @@ fn test_config() -> StoreConfig {
 }
 
 struct Simulation {
-    log: TestStore,
+    test_store: TestStore,
     backend: Arc<CrashableBackend>,
     model: Keyspace,
-    compacted: i64,
+    compact_revision: i64,
 }
 
 impl Simulation {
     fn new() -> Self {
         let backend = Arc::new(CrashableBackend::default());
-        let mut log = TestStore::with_config(test_config(), backend.clone());
-        log.grant(LEASE);
+        let mut test_store = TestStore::with_config(test_config(), backend.clone());
+        test_store.grant(LEASE);
         Simulation {
-            log,
+            test_store,
             backend,
             model: Keyspace::default(),
-            compacted: -1,
+            compact_revision: -1,
         }
     }
 
@@ -154,8 +154,8 @@ impl Simulation {
         match step {
             Step::Txn(changes) => {
                 let internal = match &changes[..] {
-                    [change] => internal(request(change)),
-                    many => internal(txn(request::txn(many.iter().map(request)))),
+                    [change] => internal_request(request(change)),
+                    many => internal_request(txn(request::txn(many.iter().map(request)))),
                 };
                 for change in &changes {
                     match request(change) {
@@ -167,17 +167,17 @@ impl Simulation {
                     }
                 }
                 self.model.commit();
-                let applied = self.log.apply(internal);
+                let applied = self.test_store.apply(internal);
                 assert!(applied.outcome.is_ok());
                 assert_eq!(applied.revision, self.model.revision);
             }
             Step::Compact(revisions_back) => {
                 let revision = self.model.revision - revisions_back;
-                let expected = revision > self.compacted;
-                assert_eq!(self.log.compact(revision).is_ok(), expected);
-                self.compacted = self.compacted.max(revision);
+                let should_succeed = revision > self.compact_revision;
+                assert_eq!(self.test_store.compact(revision).is_ok(), should_succeed);
+                self.compact_revision = self.compact_revision.max(revision);
             }
-            Step::Flush => self.log.store.flush().unwrap(),
+            Step::Flush => self.test_store.store.flush().unwrap(),
             Step::LoseCommits => self.backend.is_losing_commits.store(true, Release),
             Step::Restart => self = self.restart(drop),
             Step::Reopen => self = self.restart(|store| store.close().unwrap()),
@@ -186,17 +186,17 @@ impl Simulation {
     }
 
     fn restart(self, stop: impl FnOnce(Store)) -> Self {
-        stop(self.log.store);
+        stop(self.test_store.store);
         let backend = self.backend.after_crash();
         let mut store = Store::open_on(test_config(), backend.clone()).unwrap();
-        for (position, data) in self.log.entries.iter().enumerate() {
+        for (position, data) in self.test_store.entries.iter().enumerate() {
             store.apply(position as u64 + 1, 1, data).unwrap();
         }
         store.publish().unwrap();
         Simulation {
-            log: TestStore {
+            test_store: TestStore {
                 store,
-                entries: self.log.entries,
+                entries: self.test_store.entries,
             },
             backend,
             ..self
@@ -204,10 +204,10 @@ impl Simulation {
     }
 
     fn check(&self, key: &[u8], end: &[u8], revisions_back: i64, limit: i64) {
-        let reader = self.log.store.reader();
+        let reader = self.test_store.store.reader();
         let current = self.model.revision;
         assert_eq!(reader.revision(), current);
-        assert_eq!(reader.compact_revision(), self.compacted);
+        assert_eq!(reader.compact_revision(), self.compact_revision);
         let revision = (current - revisions_back).max(1);
         let request = RangeRequest {
             revision,
@@ -215,7 +215,7 @@ impl Simulation {
             ..request::range(key, end)
         };
         let response = reader.range(&request);
-        if revision < self.compacted {
+        if revision < self.compact_revision {
             assert_eq!(response, Err(ApplyError::Compacted));
             return;
         }
@@ -244,7 +244,7 @@ proptest! {
 
     #[test]
     fn the_store_matches_its_model(
-        steps in proptest::collection::vec((step(), key(), end(), 0i64..12, 0i64..4), 1..80)
+        steps in proptest::collection::vec((step(), key(), range_end(), 0i64..12, 0i64..4), 1..80)
     ) {
         let mut simulation = Simulation::new();
         for (step, key, end, revisions_back, limit) in steps {
@@ -253,12 +253,12 @@ proptest! {
             simulation.check(b"\0", b"\0", revisions_back, 0);
         }
         // Check the entire readable history, and compare it with a store that was built only from the log.
-        let replayed = TestStore::new().replay_all(&simulation.log.entries);
-        let reader = simulation.log.store.reader();
+        let replayed = TestStore::new().replay_all(&simulation.test_store.entries);
+        let reader = simulation.test_store.store.reader();
         let replayed_reader = replayed.store.reader();
-        for revision in simulation.compacted.max(1)..=simulation.model.revision {
+        for revision in simulation.compact_revision.max(1)..=simulation.model.revision {
             simulation.check(b"\0", b"\0", simulation.model.revision - revision, 0);
-            if revision >= simulation.compacted {
+            if revision >= simulation.compact_revision {
                 // One store may return a stored hash, which assumes the previous compaction to be finished. Members
                 // compare only hashes with the same compact revision.
                 let hash = reader.hash_kv(revision).unwrap().0;
@@ -266,7 +266,7 @@ proptest! {
                 if hash.compact_revision == replayed_hash.compact_revision {
                     prop_assert_eq!(hash, replayed_hash);
                 } else {
-                    prop_assert_eq!(revision, simulation.compacted);
+                    prop_assert_eq!(revision, simulation.compact_revision);
                 }
             }
         }

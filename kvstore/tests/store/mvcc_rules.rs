@@ -14,74 +14,80 @@ use crate::common::*;
 
 #[test]
 fn revisions_start_at_one_and_advance_only_on_changes() {
-    let mut log = TestStore::new();
-    let reader = log.store.reader();
+    let mut test_store = TestStore::new();
+    let reader = test_store.store.reader();
     assert_eq!((reader.revision(), reader.compact_revision()), (1, -1));
-    assert_eq!(log.put("a", "1"), 2);
-    assert_eq!(log.put("a", "1"), 3, "an equal value is a change");
-    assert_eq!(log.delete("zz", ""), 0);
+    assert_eq!(test_store.put("a", "1"), 2);
+    assert_eq!(test_store.put("a", "1"), 3, "an equal value is a change");
+    assert_eq!(test_store.delete("zz", ""), 0);
     assert_eq!(reader.revision(), 3, "deleting nothing is no change");
-    assert_eq!(log.delete("a", ""), 1);
+    assert_eq!(test_store.delete("a", ""), 1);
     assert_eq!(reader.revision(), 4);
-    log.apply_ok(internal(txn(TxnRequest::default())));
+    test_store.apply_ok(internal_request(txn(TxnRequest::default())));
     assert_eq!(reader.revision(), 4, "an empty transaction is no change");
 }
 
 #[test]
 fn put_counts_versions_within_a_generation() {
-    let mut log = TestStore::new();
-    log.put("k", "1");
-    log.put("k", "2");
-    let kv = get(&log, "k");
+    let mut test_store = TestStore::new();
+    test_store.put("k", "1");
+    test_store.put("k", "2");
+    let kv = get(&test_store, "k");
     assert_eq!((kv.create_revision, kv.mod_revision, kv.version), (2, 3, 2));
-    log.delete("k", "");
-    log.put("k", "3");
-    let kv = get(&log, "k");
+    test_store.delete("k", "");
+    test_store.put("k", "3");
+    let kv = get(&test_store, "k");
     assert_eq!((kv.create_revision, kv.mod_revision, kv.version), (5, 5, 1));
 }
 
 #[test]
 fn put_honors_ignore_value_ignore_lease_and_prev_kv() {
-    let mut log = TestStore::new();
-    log.grant(7);
+    let mut test_store = TestStore::new();
+    test_store.grant(7);
     let put = |change: &dyn Fn(&mut PutRequest)| {
         let mut request = request::put("k", "new");
         change(&mut request);
-        internal(Request::RequestPut(request))
+        internal_request(Request::RequestPut(request))
     };
     let ignore_value = |request: &mut PutRequest| {
         request.ignore_value = true;
         request.value.clear();
     };
     let ignore_lease = |request: &mut PutRequest| request.ignore_lease = true;
-    assert_eq!(log.apply_err(put(&ignore_value)), ApplyError::KeyNotFound);
-    assert_eq!(log.apply_err(put(&ignore_lease)), ApplyError::KeyNotFound);
     assert_eq!(
-        log.apply_err(put(&|r| r.lease = 8)),
+        test_store.apply_err(put(&ignore_value)),
+        ApplyError::KeyNotFound
+    );
+    assert_eq!(
+        test_store.apply_err(put(&ignore_lease)),
+        ApplyError::KeyNotFound
+    );
+    assert_eq!(
+        test_store.apply_err(put(&|r| r.lease = 8)),
         ApplyError::LeaseNotFound
     );
     let both = |r: &mut PutRequest| (r.lease, r.ignore_value) = (8, true);
     assert_eq!(
-        log.apply_err(put(&both)),
+        test_store.apply_err(put(&both)),
         ApplyError::LeaseNotFound,
         "the lease is looked at first"
     );
     assert_eq!(
-        log.store.reader().revision(),
+        test_store.store.reader().revision(),
         1,
         "refusals consume no revision"
     );
 
-    log.apply_ok(put(&|r| r.lease = 7));
-    log.apply_ok(put(&ignore_value));
-    let kv = get(&log, "k");
+    test_store.apply_ok(put(&|r| r.lease = 7));
+    test_store.apply_ok(put(&ignore_value));
+    let kv = get(&test_store, "k");
     assert_eq!(
         (&kv.value[..], kv.lease),
         (&b"new"[..], 0),
         "the lease is given anew each time"
     );
-    log.apply_ok(put(&|r| r.lease = 7));
-    let Response::Put(response) = log.apply_ok(put(&|r| {
+    test_store.apply_ok(put(&|r| r.lease = 7));
+    let Response::Put(response) = test_store.apply_ok(put(&|r| {
         ignore_lease(r);
         r.value = "newer".into();
         r.prev_kv = true;
@@ -90,32 +96,32 @@ fn put_honors_ignore_value_ignore_lease_and_prev_kv() {
     };
     assert_eq!(response.prev_kv.unwrap().value, "new");
     assert_eq!(response.header.unwrap().revision, 5);
-    let kv = get(&log, "k");
+    let kv = get(&test_store, "k");
     assert_eq!((&kv.value[..], kv.lease), (&b"newer"[..], 7));
 }
 
 #[test]
 fn deletes_follow_the_interval_rules_and_return_previous_records() {
-    let mut log = TestStore::new();
+    let mut test_store = TestStore::new();
     for key in ["a", "b", "b1", "c", "d"] {
-        log.put(key, key);
+        test_store.put(key, key);
     }
-    assert_eq!(log.delete("c", "a"), 0);
-    assert_eq!(log.delete("b", "c"), 2);
+    assert_eq!(test_store.delete("c", "a"), 0);
+    assert_eq!(test_store.delete("b", "c"), 2);
     let mut request = delete("b", "\0");
     if let Request::RequestDeleteRange(request) = &mut request {
         request.prev_kv = true;
     }
-    let Response::DeleteRange(response) = log.apply_ok(internal(request)) else {
+    let Response::DeleteRange(response) = test_store.apply_ok(internal_request(request)) else {
         panic!()
     };
     assert_eq!(
         (response.deleted, format_kvs(&response.prev_kvs)),
         (2, "c=c d=d".to_owned())
     );
-    assert_eq!(log.format_range(&request::range("\0", "\0")), "a=a");
+    assert_eq!(test_store.format_range(&request::range("\0", "\0")), "a=a");
     assert_eq!(
-        log.format_range(&request::range_at("b", "\0", 7)),
+        test_store.format_range(&request::range_at("b", "\0", 7)),
         "c=c d=d"
     );
 }
@@ -128,7 +134,7 @@ fn range_all(change: impl Fn(&mut RangeRequest)) -> RangeRequest {
 
 #[test]
 fn range_limits_filters_and_orders() {
-    let log = store_with_five_puts();
+    let test_store = store_with_five_puts();
     let sorted = |target: SortTarget, order: SortOrder| {
         move |r: &mut RangeRequest| {
             r.sort_target = target as i32;
@@ -215,7 +221,7 @@ fn range_limits_filters_and_orders() {
         ),
     ];
     for (request, expected, more) in cases {
-        let response = read_range(&log, &request);
+        let response = read_range(&test_store, &request);
         assert_eq!(format_kvs(&response.kvs), expected, "{request:?}");
         assert_eq!((response.more, response.count), (more, 4), "{request:?}");
         assert_eq!(response.header.unwrap().revision, 6);
@@ -224,44 +230,44 @@ fn range_limits_filters_and_orders() {
 
 #[test]
 fn range_reads_past_revisions_down_to_the_compact_revision() {
-    let mut log = store_with_five_puts();
+    let mut test_store = store_with_five_puts();
     let at_revision = |revision| range_all(|r| r.revision = revision);
-    assert_eq!(log.format_range(&at_revision(4)), "a=1 b=2 c=3");
+    assert_eq!(test_store.format_range(&at_revision(4)), "a=1 b=2 c=3");
     assert_eq!(
-        log.format_range(&at_revision(0)),
-        log.format_range(&at_revision(6))
+        test_store.format_range(&at_revision(0)),
+        test_store.format_range(&at_revision(6))
     );
     assert_eq!(
-        log.format_range(&at_revision(-3)),
-        log.format_range(&at_revision(6))
+        test_store.format_range(&at_revision(-3)),
+        test_store.format_range(&at_revision(6))
     );
-    assert_eq!(log.format_range(&at_revision(1)), "");
-    let future = ApplyError::FutureRevision;
+    assert_eq!(test_store.format_range(&at_revision(1)), "");
+    let future_revision_error = ApplyError::FutureRevision;
     assert_eq!(
-        log.store.reader().range(&at_revision(7)),
-        Err(future.clone())
+        test_store.store.reader().range(&at_revision(7)),
+        Err(future_revision_error.clone())
     );
-    assert_eq!(log.compact(7), Err(future));
-    log.compact(4).unwrap();
-    assert_eq!(log.store.reader().compact_revision(), 4);
+    assert_eq!(test_store.compact(7), Err(future_revision_error));
+    test_store.compact(4).unwrap();
+    assert_eq!(test_store.store.reader().compact_revision(), 4);
     assert_eq!(
-        log.format_range(&at_revision(4)),
+        test_store.format_range(&at_revision(4)),
         "a=1 b=2 c=3",
         "the compacted revision itself can be read"
     );
-    let compacted = ApplyError::Compacted;
+    let compacted_error = ApplyError::Compacted;
     assert_eq!(
-        log.store.reader().range(&at_revision(3)),
-        Err(compacted.clone())
+        test_store.store.reader().range(&at_revision(3)),
+        Err(compacted_error.clone())
     );
     let single_key = request::get_at("a", 3);
     assert_eq!(
-        log.store.reader().range(&single_key),
-        Err(compacted.clone())
+        test_store.store.reader().range(&single_key),
+        Err(compacted_error.clone())
     );
-    assert_eq!(log.compact(4), Err(compacted.clone()));
-    assert_eq!(log.compact(0), Err(compacted));
-    let response = read_range(&log, &at_revision(5));
+    assert_eq!(test_store.compact(4), Err(compacted_error.clone()));
+    assert_eq!(test_store.compact(0), Err(compacted_error));
+    let response = read_range(&test_store, &at_revision(5));
     assert_eq!(
         response.header.unwrap().revision,
         6,
@@ -284,11 +290,11 @@ fn invalid_sort_options_are_detected() {
 
 #[test]
 fn keys_change_their_lease_and_are_deleted_with_it() {
-    let mut log = TestStore::new();
-    log.grant(7);
-    log.grant(8);
-    let put = |log: &mut TestStore, key: &str, lease| {
-        log.apply_ok(internal!(put = request::leased_put(key, "v", lease)));
+    let mut test_store = TestStore::new();
+    test_store.grant(7);
+    test_store.grant(8);
+    let put = |test_store: &mut TestStore, key: &str, lease| {
+        test_store.apply_ok(internal!(put = request::leased_put(key, "v", lease)));
     };
     for (key, lease) in [
         ("b", 7),
@@ -298,33 +304,34 @@ fn keys_change_their_lease_and_are_deleted_with_it() {
         ("freed", 7),
         ("freed", 0),
     ] {
-        put(&mut log, key, lease);
+        put(&mut test_store, key, lease);
     }
-    put(&mut log, "gone", 7);
-    log.delete("gone", "");
-    log.put("gone", "again");
-    let attached = |log: &TestStore, lease| log.store.reader().leases().read().keys(lease);
-    assert_eq!(attached(&log, 7), ["a", "b"]);
-    assert_eq!(attached(&log, 8), ["moved"]);
-    let before = log.store.reader().revision();
+    put(&mut test_store, "gone", 7);
+    test_store.delete("gone", "");
+    test_store.put("gone", "again");
+    let attached_keys =
+        |test_store: &TestStore, lease| test_store.store.reader().leases().read().keys(lease);
+    assert_eq!(attached_keys(&test_store, 7), ["a", "b"]);
+    assert_eq!(attached_keys(&test_store, 8), ["moved"]);
+    let before = test_store.store.reader().revision();
     let revoke = |id| kvstore::pb::etcdserverpb::InternalRaftRequest {
         lease_revoke: Some(kvstore::pb::etcdserverpb::LeaseRevokeRequest { id }),
         ..Default::default()
     };
-    let applied = log.apply(revoke(7));
+    let applied = test_store.apply(revoke(7));
     assert_eq!(applied.revision, before + 1);
-    let events = log.events(applied.revision);
+    let events = test_store.events(applied.revision);
     let keys: Vec<_> = events.iter().map(|event| event.key_value().key).collect();
     assert_eq!(keys, ["a", "b"], "in one revision, in key order");
-    assert_eq!(log.apply_err(revoke(7)), ApplyError::LeaseNotFound);
-    log.delete("moved", "");
+    assert_eq!(test_store.apply_err(revoke(7)), ApplyError::LeaseNotFound);
+    test_store.delete("moved", "");
     assert_eq!(
-        log.apply(revoke(8)).revision,
+        test_store.apply(revoke(8)).revision,
         before + 2,
         "a lease without keys takes no revision"
     );
     assert_eq!(
-        log.format_range(&request::range("\0", "\0")),
+        test_store.format_range(&request::range("\0", "\0")),
         "freed=v gone=again"
     );
 }

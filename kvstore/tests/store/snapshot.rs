@@ -55,8 +55,14 @@ fn hash_kv_matches_etcd() {
         };
         assert_eq!((response, current), (expected, 35));
     }
-    let before_all = reader.hash_kv(-1).unwrap().0;
-    assert_eq!((before_all.hash, before_all.revision), (1_084_519_789, -1));
+    let hash_at_negative_revision = reader.hash_kv(-1).unwrap().0;
+    assert_eq!(
+        (
+            hash_at_negative_revision.hash,
+            hash_at_negative_revision.revision
+        ),
+        (1_084_519_789, -1)
+    );
     assert_eq!(reader.hash_kv(27), Err(ApplyError::Compacted));
     assert_eq!(reader.hash_kv(36), Err(ApplyError::FutureRevision));
 }
@@ -70,21 +76,22 @@ fn a_store_opens_an_etcd_database() {
     assert!(store.applied().0 > 0);
     assert_eq!(reader.members().len(), 3);
     assert!(!reader.leases().read().is_empty());
-    let attached = reader
+    let lease_ids = reader
         .leases()
         .read()
         .iter()
         .map(|(id, _)| id)
         .collect::<Vec<_>>();
     assert!(
-        attached
+        lease_ids
             .iter()
             .any(|id| !reader.leases().read().keys(*id).is_empty())
     );
-    let all = reader.range(&request::range("\0", "\0")).unwrap();
-    assert!(all.count > 5);
+    let response = reader.range(&request::range("\0", "\0")).unwrap();
+    assert!(response.count > 5);
     assert!(
-        all.kvs
+        response
+            .kvs
             .iter()
             .all(|kv| !kv.key.is_empty() && kv.version > 0)
     );
@@ -93,42 +100,47 @@ fn a_store_opens_an_etcd_database() {
 #[test]
 fn hashes_do_not_depend_on_the_progress_of_compaction() {
     let dir = tempfile::tempdir().unwrap();
-    let mut log = TestStore::with_backend(Arc::new(
+    let mut test_store = TestStore::with_backend(Arc::new(
         BoltBackend::open(&dir.path().join("a"), 1 << 20).unwrap(),
     ));
     for round in 0..50 {
-        log.put(&format!("k{}", round % 9), &round.to_string());
+        test_store.put(&format!("k{}", round % 9), &round.to_string());
         if round % 6 == 5 {
-            log.delete(&format!("k{}", round % 4), "");
+            test_store.delete(&format!("k{}", round % 4), "");
         }
     }
-    log.compact(40).unwrap();
+    test_store.compact(40).unwrap();
     // Before, during and after the compaction.
-    let revisions: Vec<i64> = (41..=log.store.reader().revision()).chain([0]).collect();
-    let hashes = |log: &TestStore| -> Vec<u32> {
-        let reader = log.store.reader();
+    let revisions: Vec<i64> = (41..=test_store.store.reader().revision())
+        .chain([0])
+        .collect();
+    let hashes = |test_store: &TestStore| -> Vec<u32> {
+        let reader = test_store.store.reader();
         revisions
             .iter()
             .map(|revision| reader.hash_kv(*revision).unwrap().0.hash)
             .collect()
     };
-    let first = hashes(&log);
-    while log.store.reader().finished_compaction() < 40 {
-        assert_eq!(hashes(&log), first);
+    let initial_hashes = hashes(&test_store);
+    while test_store.store.reader().finished_compaction() < 40 {
+        assert_eq!(hashes(&test_store), initial_hashes);
     }
-    assert_eq!(hashes(&log), first);
+    assert_eq!(hashes(&test_store), initial_hashes);
     // The stored hash of the compaction covers everything since the previous one.
-    let (stored, _) = log.store.reader().hash_kv(40).unwrap();
-    assert_eq!((stored.compact_revision, stored.revision), (-1, 40));
+    let (stored_hash, _) = test_store.store.reader().hash_kv(40).unwrap();
+    assert_eq!(
+        (stored_hash.compact_revision, stored_hash.revision),
+        (-1, 40)
+    );
 }
 
-fn write_history(log: &mut TestStore) {
+fn write_history(test_store: &mut TestStore) {
     for round in 0..200 {
-        log.put(&format!("key{}", round % 40), &"v".repeat(round));
+        test_store.put(&format!("key{}", round % 40), &"v".repeat(round));
     }
-    log.grant(77);
-    log.compact(100).unwrap();
-    log.delete("key1", "key3");
+    test_store.grant(77);
+    test_store.compact(100).unwrap();
+    test_store.delete("key1", "key3");
 }
 
 #[test]
@@ -142,8 +154,8 @@ fn an_installed_image_reproduces_the_senders_state() {
     assert_eq!(metadata.index, sender.entries.len() as u64);
     metadata.conf_state = Some(raftpb::voters(&[1, 2]));
     let file = dir.path().join("sent.db");
-    let written = image.write_to(&mut File::create(&file).unwrap()).unwrap();
-    assert_eq!(std::fs::metadata(&file).unwrap().len(), written);
+    let bytes_written = image.write_to(&mut File::create(&file).unwrap()).unwrap();
+    assert_eq!(std::fs::metadata(&file).unwrap().len(), bytes_written);
 
     let path = dir.path().join("db");
     let receiver_config = StoreConfig {
@@ -151,13 +163,13 @@ fn an_installed_image_reproduces_the_senders_state() {
         ..config()
     };
     let mut receiver = Store::open(receiver_config.clone()).unwrap();
-    let old = TestStore {
+    let stale_store = TestStore {
         store: receiver,
         entries: Vec::new(),
     };
-    let mut old = old;
-    old.put("stale", "data");
-    receiver = old.store;
+    let mut stale_store = stale_store;
+    stale_store.put("stale", "data");
+    receiver = stale_store.store;
     let reader = receiver.reader();
     prepare_received(&file, image.snapshot()).unwrap();
 
@@ -266,19 +278,19 @@ fn a_corrupt_page_is_not_sent_and_the_store_keeps_running() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("db");
     let backend = BoltBackend::open(&path, 1 << 20).unwrap();
-    let mut log = TestStore::with_config(config(), Arc::new(backend));
-    log.put("large", &("v".repeat(20_000) + "the end"));
-    let image = log.store.reader().flushed_image().unwrap();
+    let mut test_store = TestStore::with_config(config(), Arc::new(backend));
+    test_store.put("large", &("v".repeat(20_000) + "the end"));
+    let image = test_store.store.reader().flushed_image().unwrap();
     let content = std::fs::read(&path).unwrap();
-    let end = content.windows(7).position(|bytes| bytes == b"the end");
-    let last_page = end.unwrap() as u64 / 4096 * 4096;
+    let end_offset = content.windows(7).position(|bytes| bytes == b"the end");
+    let last_page = end_offset.unwrap() as u64 / 4096 * 4096;
     let file = File::options().write(true).open(&path).unwrap();
     file.write_all_at(&[0; 4096], last_page).unwrap();
 
     let error = image.write_to(&mut std::io::sink()).unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::InvalidData);
-    log.store.publish().unwrap();
-    assert!(log.store.reader().has_found_corruption());
+    test_store.store.publish().unwrap();
+    assert!(test_store.store.reader().has_found_corruption());
 }
 
 #[test]
@@ -287,12 +299,12 @@ fn a_reader_reports_that_a_read_hit_a_corrupt_page() {
     let mut config = StoreConfig::new(dir.path().join("db"));
     config.backend_cache_bytes = 0;
     config.row_cache_bytes = 0;
-    let mut log = TestStore {
+    let mut test_store = TestStore {
         store: Store::open(config.clone()).unwrap(),
         entries: Vec::new(),
     };
-    log.put("key", &"x".repeat(20_000));
-    log.store.close().unwrap();
+    test_store.put("key", &"x".repeat(20_000));
+    test_store.store.close().unwrap();
 
     let store = Store::open(config.clone()).unwrap();
     let reader = store.reader();
@@ -313,20 +325,20 @@ fn corruption_breaks_only_the_streams_that_need_the_corrupt_row() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = StoreConfig::new(dir.path().join("db"));
     config.row_cache_bytes = 0;
-    let mut log = TestStore {
+    let mut test_store = TestStore {
         store: Store::open(config.clone()).unwrap(),
         entries: Vec::new(),
     };
-    log.put("key", &"MARK".repeat(60_000));
-    log.put("other", "1");
-    drop(log.store.reader().flushed_image().unwrap());
+    test_store.put("key", &"MARK".repeat(60_000));
+    test_store.put("other", "1");
+    drop(test_store.store.reader().flushed_image().unwrap());
     let content = std::fs::read(&config.path).unwrap();
     let offset = content.windows(8).position(|bytes| bytes == b"MARKMARK");
     let file = File::options().write(true).open(&config.path).unwrap();
     file.write_all_at(b"x", offset.unwrap() as u64).unwrap();
 
     // Both streams get the next event, but only one needs the corrupt previous value.
-    let hub = log.store.watch_hub();
+    let hub = test_store.store.watch_hub();
     let streams = [true, false].map(|prev_kv| {
         let stream = hub.open();
         let mut watch = request::watch("key", "", 0);
@@ -335,8 +347,8 @@ fn corruption_breaks_only_the_streams_that_need_the_corrupt_row() {
         stream.try_next().unwrap();
         stream
     });
-    log.put("key", "new");
-    log.store.publish().unwrap();
+    test_store.put("key", "new");
+    test_store.store.publish().unwrap();
     assert!(hub.deliver().is_err());
     while hub.catch_up() != Ok(false) {}
     let events = streams.map(|stream| {

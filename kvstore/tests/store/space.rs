@@ -28,18 +28,18 @@ fn wait_until_blocked_by(reader: &Reader, blocker: BlockReason) {
 }
 
 /// Overwrites one key with 5 MB, and returns the last revision.
-fn overwrite(log: &mut TestStore) -> i64 {
+fn overwrite(test_store: &mut TestStore) -> i64 {
     let value = "v".repeat(100_000);
-    (0..50).map(|_| log.put("k", &value)).max().unwrap()
+    (0..50).map(|_| test_store.put("k", &value)).max().unwrap()
 }
 
 #[test]
 fn a_defragmentation_waits_for_an_image_and_then_frees_its_pages() {
-    let mut log = TestStore::new();
-    let revision = overwrite(&mut log);
-    let reader = log.store.reader();
+    let mut test_store = TestStore::new();
+    let revision = overwrite(&mut test_store);
+    let reader = test_store.store.reader();
     let image = reader.flushed_image().unwrap();
-    log.compact(revision).unwrap();
+    test_store.compact(revision).unwrap();
     let done_rx = defragment(&reader);
     wait_until_blocked_by(&reader, BlockReason::OldPages);
     assert!(done_rx.try_recv().is_err());
@@ -51,12 +51,12 @@ fn a_defragmentation_waits_for_an_image_and_then_frees_its_pages() {
 
 #[test]
 fn a_defragmentation_waits_for_a_response_that_blocks_a_compaction() {
-    let mut log = TestStore::new();
-    overwrite(&mut log);
-    let reader = log.store.reader();
+    let mut test_store = TestStore::new();
+    overwrite(&mut test_store);
+    let reader = test_store.store.reader();
     let list = reader.defer_range(&request::range("a", "z")).unwrap();
-    let revision = log.put("k", "short");
-    log.compact(revision).unwrap();
+    let revision = test_store.put("k", "short");
+    test_store.compact(revision).unwrap();
     let done_rx = defragment(&reader);
     wait_until_blocked_by(&reader, BlockReason::OldRevision);
     assert!(done_rx.try_recv().is_err());
@@ -72,13 +72,13 @@ fn near_the_quota_compaction_waits_for_a_response_until_half_the_free_space_is_u
         quota_bytes: QUOTA as i64,
         ..config()
     };
-    let mut log = TestStore::with_config(config, Arc::new(MemoryBackend::default()));
-    overwrite(&mut log);
-    let reader = log.store.reader();
+    let mut test_store = TestStore::with_config(config, Arc::new(MemoryBackend::default()));
+    overwrite(&mut test_store);
+    let reader = test_store.store.reader();
     let list = reader.defer_range(&request::range("a", "z")).unwrap();
-    let revision = log.put("k", "short");
-    log.compact(revision).unwrap();
-    log.store.flush().unwrap();
+    let revision = test_store.put("k", "short");
+    test_store.compact(revision).unwrap();
+    test_store.store.flush().unwrap();
     let done_rx = defragment(&reader);
     wait_until_blocked_by(&reader, BlockReason::OldRevision);
     let initial_size = reader.size_in_use();
@@ -88,8 +88,8 @@ fn near_the_quota_compaction_waits_for_a_response_until_half_the_free_space_is_u
     );
     let free_space = (QUOTA - initial_size) as usize;
 
-    log.put("first", &"v".repeat(free_space / 3));
-    log.store.flush().unwrap();
+    test_store.put("first", &"v".repeat(free_space / 3));
+    test_store.store.flush().unwrap();
     let read = || {
         reader
             .stream_response(&list)?
@@ -98,8 +98,8 @@ fn near_the_quota_compaction_waits_for_a_response_until_half_the_free_space_is_u
     assert_eq!(read(), Ok(()));
     assert!(done_rx.try_recv().is_err());
 
-    log.put("second", &"v".repeat(free_space / 3));
-    log.store.flush().unwrap();
+    test_store.put("second", &"v".repeat(free_space / 3));
+    test_store.store.flush().unwrap();
     assert_eq!(done_rx.recv_timeout(TIMEOUT), Ok(Ok(())));
     assert_eq!(read(), Err(ApplyError::Compacted));
 }
@@ -108,26 +108,27 @@ fn near_the_quota_compaction_waits_for_a_response_until_half_the_free_space_is_u
 fn a_compacted_value_is_absent_from_images_and_from_the_defragmented_file() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("db");
-    let mut log = TestStore::with_backend(Arc::new(BoltBackend::open(&path, 1 << 20).unwrap()));
+    let mut test_store =
+        TestStore::with_backend(Arc::new(BoltBackend::open(&path, 1 << 20).unwrap()));
     let has_secret = |file: &[u8]| file.windows(8).any(|bytes| bytes == b"password");
-    log.put("secret", &"password".repeat(2000));
+    test_store.put("secret", &"password".repeat(2000));
     for key in 0..100 {
-        log.put(&key.to_string(), &"p".repeat(3000));
+        test_store.put(&key.to_string(), &"p".repeat(3000));
     }
-    let reader = log.store.reader();
+    let reader = test_store.store.reader();
     // An earlier defragmentation is still running when the value is compacted. Its completion must not complete the
     // later request.
     let image = reader.flushed_image().unwrap();
-    log.put("other", "value");
-    log.store.flush().unwrap();
-    let earlier = defragment(&reader);
+    test_store.put("other", "value");
+    test_store.store.flush().unwrap();
+    let earlier_done_rx = defragment(&reader);
     wait_until_blocked_by(&reader, BlockReason::OldPages);
     let list = reader.defer_range(&request::range("a", "z")).unwrap();
-    let revision = log.put("secret", "encrypted");
-    log.compact(revision).unwrap();
+    let revision = test_store.put("secret", "encrypted");
+    test_store.compact(revision).unwrap();
     let done_rx = defragment(&reader);
     drop(image);
-    assert_eq!(earlier.recv_timeout(TIMEOUT), Ok(Ok(())));
+    assert_eq!(earlier_done_rx.recv_timeout(TIMEOUT), Ok(Ok(())));
     wait_until_blocked_by(&reader, BlockReason::OldRevision);
     assert!(has_secret(&std::fs::read(&path).unwrap()));
     drop(list);
@@ -144,29 +145,32 @@ fn a_compaction_while_an_image_is_held_stays_below_the_quota() {
         quota_bytes: QUOTA as i64,
         ..config()
     };
-    let mut log = TestStore::with_config(config, Arc::new(MemoryBackend::default()));
-    let reader = log.store.reader();
+    let mut test_store = TestStore::with_config(config, Arc::new(MemoryBackend::default()));
+    let reader = test_store.store.reader();
     // Each leaf has both retained and compacted rows, so the compaction copies every leaf.
     let value = "v".repeat(1500);
     let mut revision = 0;
     while reader.size() < QUOTA * 85 / 100 {
         for _ in 0..20 {
-            log.put(&format!("a{revision}"), &value);
-            log.put(&format!("b{revision}"), &value);
-            revision = log.put("busy", &value);
+            test_store.put(&format!("a{revision}"), &value);
+            test_store.put(&format!("b{revision}"), &value);
+            revision = test_store.put("busy", &value);
         }
-        log.store.flush().unwrap();
+        test_store.store.flush().unwrap();
     }
     let image = reader.flushed_image().unwrap();
-    log.compact(revision).unwrap();
+    test_store.compact(revision).unwrap();
     let done_rx = defragment(&reader);
     wait_until_blocked_by(&reader, BlockReason::OldPages);
-    log.put("beside", "it");
-    log.store.flush().unwrap();
+    test_store.put("beside", "it");
+    test_store.store.flush().unwrap();
     assert!(reader.size() < QUOTA * 95 / 100, "{}", reader.size());
     drop(image);
     assert_eq!(done_rx.recv_timeout(TIMEOUT), Ok(Ok(())));
     assert_eq!(reader.finished_compaction(), revision);
     assert!(reader.size() < QUOTA * 70 / 100, "{}", reader.size());
-    assert_eq!(log.format_range(&request::range("beside", "")), "beside=it");
+    assert_eq!(
+        test_store.format_range(&request::range("beside", "")),
+        "beside=it"
+    );
 }

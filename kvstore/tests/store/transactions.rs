@@ -7,7 +7,7 @@ use kvstore::{
 };
 use testkit::request;
 
-use crate::common::{TestStore, delete, internal, op, put, store_with_five_puts, txn};
+use crate::common::{TestStore, delete, internal_request, op, put, store_with_five_puts, txn};
 
 fn put_ignoring_value(key: &str) -> RequestOp {
     op(PutRequest {
@@ -17,7 +17,7 @@ fn put_ignoring_value(key: &str) -> RequestOp {
 }
 
 /// A put within `depth` nested transactions.
-fn nested(depth: usize) -> TxnRequest {
+fn txn_with_depth(depth: usize) -> TxnRequest {
     let innermost = request::txn(vec![op(put("k", "deep"))]);
     (1..depth).fold(innermost, |inner, _| request::txn(vec![op(txn(inner))]))
 }
@@ -45,31 +45,34 @@ fn an_ignore_value_put_after_a_delete_in_the_same_transaction_is_rejected() {
         vec![put_ignoring_value("missing")],
     ];
     for ops in cases {
-        let mut log = TestStore::new();
-        log.put("b", "1");
-        let before = log.put("c", "2");
-        let applied = log.apply(internal(txn(request::txn(ops.clone()))));
+        let mut test_store = TestStore::new();
+        test_store.put("b", "1");
+        let revision_before = test_store.put("c", "2");
+        let applied = test_store.apply(internal_request(txn(request::txn(ops.clone()))));
         assert_eq!(applied.outcome, Err(ApplyError::KeyNotFound), "{ops:?}");
-        assert_eq!(applied.revision, before);
-        assert_eq!(log.format_range(&request::range("\0", "\0")), "b=1 c=2");
+        assert_eq!(applied.revision, revision_before);
+        assert_eq!(
+            test_store.format_range(&request::range("\0", "\0")),
+            "b=1 c=2"
+        );
     }
-    let mut log = TestStore::new();
-    log.put("b", "1");
-    log.put("c", "2");
+    let mut test_store = TestStore::new();
+    test_store.put("b", "1");
+    test_store.put("c", "2");
     let ops = vec![
         put_ignoring_value("c"),
         op(delete("c", "\0")),
         put_ignoring_value("b"),
     ];
-    log.apply_ok(internal(txn(request::txn(ops))));
-    assert_eq!(log.format_range(&request::range("\0", "\0")), "b=1");
+    test_store.apply_ok(internal_request(txn(request::txn(ops))));
+    assert_eq!(test_store.format_range(&request::range("\0", "\0")), "b=1");
 }
 
 #[test]
 fn transactions_deeper_than_the_protobuf_limit_are_applied() {
-    let mut log = TestStore::new();
+    let mut test_store = TestStore::new();
     for depth in [1, 48, 50, 128, 256] {
-        let applied = log.apply(internal(txn(nested(depth))));
+        let applied = test_store.apply(internal_request(txn(txn_with_depth(depth))));
         let Ok(Response::Txn(response)) = applied.outcome else {
             panic!("{depth}: {:?}", applied.outcome);
         };
@@ -85,8 +88,8 @@ fn transactions_deeper_than_the_protobuf_limit_are_applied() {
             Some(response_op::Response::ResponsePut(_))
         ));
     }
-    assert_eq!(log.format_range(&request::range("k", "")), "k=deep");
-    let result = log.try_apply(internal(txn(nested(257))));
+    assert_eq!(test_store.format_range(&request::range("k", "")), "k=deep");
+    let result = test_store.try_apply(internal_request(txn(txn_with_depth(257))));
     assert!(
         matches!(&result, Err(FatalError::UnknownRequest { reason, .. }) if reason.contains("more than 256 levels"))
     );
@@ -94,8 +97,8 @@ fn transactions_deeper_than_the_protobuf_limit_are_applied() {
 
 #[test]
 fn a_corrupt_request_fails_with_unknown_request() {
-    let mut log = TestStore::new();
-    let result = log.try_apply_bytes(Bytes::from_static(b"\x22\x05\x0a\x01k"));
+    let mut test_store = TestStore::new();
+    let result = test_store.try_apply_bytes(Bytes::from_static(b"\x22\x05\x0a\x01k"));
     assert!(matches!(result, Err(FatalError::UnknownRequest { .. })));
 }
 
@@ -115,38 +118,50 @@ fn up_to_3_6_a_txn_writes_even_if_it_reads_a_compacted_or_future_revision() {
         (9, ApplyError::FutureRevision),
     ] {
         for version in [None, Some("3.5.0"), Some("3.6.0")] {
-            let mut log = store_with_five_puts();
+            let mut test_store = store_with_five_puts();
             let mut other_member = store_with_five_puts();
-            for log in [&mut log, &mut other_member] {
-                log.compact(3).unwrap();
+            for test_store in [&mut test_store, &mut other_member] {
+                test_store.compact(3).unwrap();
                 if let Some(version) = version {
-                    log.set_cluster_version(version);
+                    test_store.set_cluster_version(version);
                 }
             }
-            let applied = log.apply(internal(txn(write_and_read(revision))));
-            let unread = ApplyError::AppliedUnread(Box::new(reason.clone()));
-            assert_eq!((applied.outcome, applied.revision), (Err(unread), 7));
+            let applied = test_store.apply(internal_request(txn(write_and_read(revision))));
+            let expected_error = ApplyError::AppliedUnread(Box::new(reason.clone()));
+            assert_eq!(
+                (applied.outcome, applied.revision),
+                (Err(expected_error), 7)
+            );
             // etcd members that did not receive the transaction from the client apply it without the range.
-            other_member.apply_ok(internal(txn(request::txn(vec![op(put("w", "written"))]))));
-            let hash = |log: &TestStore| log.store.reader().hash_kv(0).unwrap();
-            assert_eq!(hash(&log), hash(&other_member), "{revision} at {version:?}");
+            other_member.apply_ok(internal_request(txn(request::txn(vec![op(put(
+                "w", "written",
+            ))]))));
+            let hash = |test_store: &TestStore| test_store.store.reader().hash_kv(0).unwrap();
+            assert_eq!(
+                hash(&test_store),
+                hash(&other_member),
+                "{revision} at {version:?}"
+            );
         }
         // From 3.7 on, all members reject it. If the range is in a nested transaction, members of all versions do.
-        let mut log = store_with_five_puts();
-        log.compact(3).unwrap();
+        let mut test_store = store_with_five_puts();
+        test_store.compact(3).unwrap();
         let nested_txn = request::txn(vec![op(txn(write_and_read(revision)))]);
-        assert_eq!(log.apply_err(internal(txn(nested_txn))), reason);
-        log.set_cluster_version("3.7.0");
-        let rejected = log.apply(internal(txn(write_and_read(revision))));
+        assert_eq!(
+            test_store.apply_err(internal_request(txn(nested_txn))),
+            reason
+        );
+        test_store.set_cluster_version("3.7.0");
+        let rejected = test_store.apply(internal_request(txn(write_and_read(revision))));
         assert_eq!((rejected.outcome, rejected.revision), (Err(reason), 6));
     }
 }
 
 #[test]
 fn unreadable_ranges_are_found_before_a_transaction_is_proposed() {
-    let mut log = store_with_five_puts();
-    log.compact(3).unwrap();
-    let reader = log.store.reader();
+    let mut test_store = store_with_five_puts();
+    test_store.compact(3).unwrap();
+    let reader = test_store.store.reader();
     for (revision, outcome) in [
         (2, Err(ApplyError::Compacted)),
         (3, Ok(())),
@@ -158,11 +173,11 @@ fn unreadable_ranges_are_found_before_a_transaction_is_proposed() {
         let nested_txn = request::txn(vec![op(txn(request.clone()))]);
         assert_eq!(reader.check_txn(&nested_txn), outcome, "{revision}");
         // In the branch that is not taken, the range does not matter.
-        let not_taken = TxnRequest {
+        let range_in_untaken_branch = TxnRequest {
             failure: request.success,
             ..Default::default()
         };
-        assert_eq!(reader.check_txn(&not_taken), Ok(()));
+        assert_eq!(reader.check_txn(&range_in_untaken_branch), Ok(()));
     }
     // The first error is returned, as when the transaction is applied.
     let mut request = write_and_read(7);

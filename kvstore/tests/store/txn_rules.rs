@@ -25,11 +25,11 @@ fn compare(key: &str, target_kind: Of, operator: Is, target: TargetUnion) -> Com
 
 #[test]
 fn comparisons_cover_every_target_missing_keys_and_ranges() {
-    let mut log = TestStore::new();
-    log.grant(7);
-    log.put("k", "b"); // 2
-    log.apply_ok(internal!(put = request::leased_put("k", "b", 7))); // 3
-    log.put("l", "b"); // 4
+    let mut test_store = TestStore::new();
+    test_store.grant(7);
+    test_store.put("k", "b"); // 2
+    test_store.apply_ok(internal!(put = request::leased_put("k", "b", 7))); // 3
+    test_store.put("l", "b"); // 4
     use {Is::*, TargetUnion::*};
     let missing = |target_kind, operator, target| compare("none", target_kind, operator, target);
     let with_range_end = |end: &str, mut compare: Compare| {
@@ -90,22 +90,22 @@ fn comparisons_cover_every_target_missing_keys_and_ranges() {
             compare: vec![compare.clone()],
             ..Default::default()
         };
-        let read_only_response = log.store.reader().txn_read_only(&request).unwrap();
+        let read_only_response = test_store.store.reader().txn_read_only(&request).unwrap();
         assert_eq!(read_only_response.succeeded, expected, "{compare:?}");
-        let applied_response = run_txn(&mut log, request);
+        let applied_response = run_txn(&mut test_store, request);
         assert_eq!(applied_response.succeeded, expected, "{compare:?}");
         assert_eq!(applied_response.header.unwrap().revision, 4);
     }
-    let unknown = Compare {
+    let unknown_target = Compare {
         target: 77,
         result: 0,
         ..Default::default()
     };
     assert!(
         run_txn(
-            &mut log,
+            &mut test_store,
             TxnRequest {
-                compare: vec![unknown],
+                compare: vec![unknown_target],
                 ..Default::default()
             }
         )
@@ -137,9 +137,9 @@ fn summarize(response: &TxnResponse) -> String {
 
 #[test]
 fn a_transaction_compares_against_the_prior_state_and_reads_its_own_writes() {
-    let mut log = TestStore::new();
-    log.put("k", "1"); // 2
-    log.put("x", "1"); // 3
+    let mut test_store = TestStore::new();
+    test_store.put("k", "1"); // 2
+    test_store.put("x", "1"); // 3
     let value_equals = |key: &str, text: &str| {
         compare(
             key,
@@ -154,9 +154,9 @@ fn a_transaction_compares_against_the_prior_state_and_reads_its_own_writes() {
         success: vec![op(put("n", "yes")), op(range("k", ""))],
         failure: vec![op(put("n", "no"))],
     };
-    let old = request::range_at("\0", "\0", 3);
+    let past_range = request::range_at("\0", "\0", 3);
     let response = run_txn(
-        &mut log,
+        &mut test_store,
         TxnRequest {
             compare: vec![value_equals("k", "1"), value_equals("x", "1")],
             success: vec![
@@ -167,7 +167,7 @@ fn a_transaction_compares_against_the_prior_state_and_reads_its_own_writes() {
                 op(txn(nested.clone())),
                 RequestOp::default(),
                 op(delete("x", "")),
-                op(old),
+                op(past_range),
                 op(range("\0", "\0")),
             ],
             failure: vec![op(put("k", "failed"))],
@@ -179,10 +179,10 @@ fn a_transaction_compares_against_the_prior_state_and_reads_its_own_writes() {
          range@4[k=1 x=1] range@4[k=2 n=yes]"
     );
     assert_eq!(response.header.unwrap().revision, 4);
-    assert_eq!(log.store.reader().revision(), 4);
+    assert_eq!(test_store.store.reader().revision(), 4);
 
     let response = run_txn(
-        &mut log,
+        &mut test_store,
         TxnRequest {
             compare: vec![value_equals("k", "1")],
             success: vec![op(put("never", "1"))],
@@ -191,18 +191,18 @@ fn a_transaction_compares_against_the_prior_state_and_reads_its_own_writes() {
     );
     assert_eq!(summarize(&response), "false:txn(false:put@5) put@5");
     assert_eq!(
-        log.format_range(&request::range("\0", "\0")),
+        test_store.format_range(&request::range("\0", "\0")),
         "f=1 k=2 n=no"
     );
 }
 
 #[test]
 fn changes_of_a_transaction_are_numbered_in_the_order_of_execution() {
-    let mut log = TestStore::new();
+    let mut test_store = TestStore::new();
     for key in ["c", "a", "b"] {
-        log.put(key, "x");
+        test_store.put(key, "x");
     }
-    let applied = log.apply(internal(txn(request::txn([
+    let applied = test_store.apply(internal_request(txn(request::txn([
         put("z", "1"),
         delete("a", "c"),
         put("y", "2"),
@@ -222,7 +222,7 @@ fn changes_of_a_transaction_are_numbered_in_the_order_of_execution() {
             kv.mod_revision
         )
     };
-    let changes = log.events(applied.revision);
+    let changes = test_store.events(applied.revision);
     let events: Vec<String> = changes.iter().map(format_event).collect();
     let expected = [
         "5.0 put z v1 @5",
@@ -235,9 +235,9 @@ fn changes_of_a_transaction_are_numbered_in_the_order_of_execution() {
 
 #[test]
 fn a_rejected_transaction_writes_nothing() {
-    let mut log = store_with_five_puts();
-    log.compact(3).unwrap();
-    log.set_cluster_version("3.7.0");
+    let mut test_store = store_with_five_puts();
+    test_store.compact(3).unwrap();
+    test_store.set_cluster_version("3.7.0");
     let get_at = |revision| Request::RequestRange(request::get_at("a", revision));
     let unknown_lease = Request::RequestPut(request::leased_put("a", "z", 99));
     let missing_key = Request::RequestPut(PutRequest {
@@ -245,13 +245,13 @@ fn a_rejected_transaction_writes_nothing() {
         ..request::put("none", "")
     });
     // A single put checks its lease first.
-    let both = Request::RequestPut(PutRequest {
+    let missing_key_and_lease = Request::RequestPut(PutRequest {
         ignore_value: true,
         lease: 99,
         ..request::put("none", "")
     });
     let cases = [
-        (both, ApplyError::KeyNotFound),
+        (missing_key_and_lease, ApplyError::KeyNotFound),
         (get_at(7), ApplyError::FutureRevision),
         (get_at(2), ApplyError::Compacted),
         (get_at(-1), ApplyError::Compacted),
@@ -260,9 +260,9 @@ fn a_rejected_transaction_writes_nothing() {
     ];
     for (request, error) in cases {
         let nested = request::txn([request.clone()]);
-        for last in [request.clone(), txn(nested)] {
-            let request = request::txn([put("a", "written"), last]);
-            let applied = log.apply(internal(txn(request)));
+        for last_op in [request.clone(), txn(nested)] {
+            let request = request::txn([put("a", "written"), last_op]);
+            let applied = test_store.apply(internal_request(txn(request)));
             assert_eq!((applied.outcome, applied.revision), (Err(error.clone()), 6));
         }
         // In the branch that is not taken, the error does not matter.
@@ -270,9 +270,9 @@ fn a_rejected_transaction_writes_nothing() {
             failure: vec![op(request)],
             ..Default::default()
         };
-        assert!(run_txn(&mut log, request).succeeded);
+        assert!(run_txn(&mut test_store, request).succeeded);
     }
-    assert_eq!(get(&log, "a").value, "4");
+    assert_eq!(get(&test_store, "a").value, "4");
 }
 
 #[test]
@@ -289,8 +289,8 @@ fn only_transactions_of_ranges_are_read_only() {
         TxnRequest::default()
     ))])));
 
-    let log = store_with_five_puts();
-    let read = TxnRequest {
+    let test_store = store_with_five_puts();
+    let read_only_txn = TxnRequest {
         compare: vec![compare(
             "a",
             Of::Version,
@@ -300,6 +300,10 @@ fn only_transactions_of_ranges_are_read_only() {
         success: vec![op(range("a", "c")), op(range("d", ""))],
         ..Default::default()
     };
-    let response = log.store.reader().txn_read_only(&read).unwrap();
+    let response = test_store
+        .store
+        .reader()
+        .txn_read_only(&read_only_txn)
+        .unwrap();
     assert_eq!(summarize(&response), "true:range@6[a=4 b=2] range@6[d=0]");
 }

@@ -56,14 +56,14 @@ fn keys_are_grouped_by_resource_directory_or_word() {
 
 /// A store, and the sizes that its keys should have.
 struct Fixture {
-    log: TestStore,
+    test_store: TestStore,
     keys: BTreeMap<String, Sizes>,
 }
 
 impl Fixture {
     fn new() -> Fixture {
         Fixture {
-            log: TestStore::new(),
+            test_store: TestStore::new(),
             keys: BTreeMap::new(),
         }
     }
@@ -72,10 +72,10 @@ impl Fixture {
     fn change(&mut self, key: &str, length: Option<usize>) {
         let (live, tombstone) = match length {
             Some(length) => {
-                self.log.put(key, &"v".repeat(length));
-                (get(&self.log, key).encoded_len(), 0)
+                self.test_store.put(key, &"v".repeat(length));
+                (get(&self.test_store, key).encoded_len(), 0)
             }
-            None if self.log.delete(key, "") == 0 => return,
+            None if self.test_store.delete(key, "") == 0 => return,
             None => {
                 let key = key.to_owned().into();
                 (
@@ -108,7 +108,7 @@ impl Fixture {
                 .or_default() += *sizes;
             keys.insert(key.as_bytes(), *sizes);
         }
-        let reader = self.log.store.reader();
+        let reader = self.test_store.store.reader();
         let report = usage::report_store(&reader, prefix.as_bytes(), limit).unwrap();
         assert_eq!(report.total, Some(total));
         assert_rows(&report.groups, groups, prefix.len(), limit);
@@ -151,13 +151,13 @@ fn assert_rows(
 
 #[test]
 fn small_groups_are_summed_by_directory_and_can_be_ranked_by_live_bytes() {
-    let mut store = Fixture::new();
+    let mut fixture = Fixture::new();
     for n in 0..200 {
-        store.change(&format!("/nodes/h{n}.example.com/status"), Some(100));
-        store.change("/app/v1/hot", Some(1000));
-        store.change("/app/v2/warm", Some(1));
+        fixture.change(&format!("/nodes/h{n}.example.com/status"), Some(100));
+        fixture.change("/app/v1/hot", Some(1000));
+        fixture.change("/app/v2/warm", Some(1));
     }
-    let reader = store.log.store.reader();
+    let reader = fixture.test_store.store.reader();
     let rows = usage::report_store(&reader, b"", 2).unwrap().groups;
     assert!(
         rows[0].name == "/app/v1/" && rows[1].name == "/nodes/",
@@ -167,12 +167,12 @@ fn small_groups_are_summed_by_directory_and_can_be_ranked_by_live_bytes() {
     assert_eq!(live.groups, rows[1..]);
 }
 
-fn assert_largest(actual: &[NamedSizes], mut all: BTreeMap<&[u8], Sizes>, limit: usize) {
-    let mut largest: Vec<u64> = all.values().map(Sizes::bytes).collect();
+fn assert_largest(actual: &[NamedSizes], mut all_sizes: BTreeMap<&[u8], Sizes>, limit: usize) {
+    let mut largest: Vec<u64> = all_sizes.values().map(Sizes::bytes).collect();
     largest.sort_by_key(|bytes| Reverse(*bytes));
-    assert_eq!(actual.len(), limit.min(all.len()));
+    assert_eq!(actual.len(), limit.min(all_sizes.len()));
     for (row, bytes) in actual.iter().zip(largest) {
-        assert_eq!(row.sizes, all.remove(&row.name[..]));
+        assert_eq!(row.sizes, all_sizes.remove(&row.name[..]));
         assert_eq!(row.sizes.unwrap().bytes(), bytes);
     }
 }
@@ -194,35 +194,35 @@ proptest! {
         prefix in "[/a]{0,2}",
         limit in 0..20_usize,
     ) {
-        let mut store = Fixture::new();
+        let mut fixture = Fixture::new();
         // A store that has applied nothing has no snapshot.
-        store.log.grant(1);
+        fixture.test_store.grant(1);
         for (key, length) in changes {
-            store.change(&keys[key], length);
+            fixture.change(&keys[key], length);
         }
-        store.check(&prefix, limit);
+        fixture.check(&prefix, limit);
     }
 }
 
 #[test]
 fn long_histories_and_names_are_measured_in_steps_without_blocking_writes() {
-    let mut store = Fixture::new();
+    let mut fixture = Fixture::new();
     for n in 0..10_000 {
-        store.change("/hot/key", (n % 7 != 0).then_some(n % 50));
-        store.change(&format!("/many/{}", n % 700), Some(1));
+        fixture.change("/hot/key", (n % 7 != 0).then_some(n % 50));
+        fixture.change(&format!("/many/{}", n % 700), Some(1));
     }
     for n in 0..300 {
-        store.change(&format!("/long/{}{n}", "x".repeat(1000)), Some(1));
+        fixture.change(&format!("/long/{}{n}", "x".repeat(1000)), Some(1));
     }
-    store.check("", 10);
-    store.check("/many/", 3);
+    fixture.check("", 10);
+    fixture.check("/many/", 3);
 
-    let reader = store.log.store.reader();
+    let reader = fixture.test_store.store.reader();
     let before = usage::report_store(&reader, b"/hot/", 10).unwrap();
     let revision = reader.revision();
-    let log = Mutex::new(store.log);
+    let test_store = Mutex::new(fixture.test_store);
     let writing_reader = reader.with_cancellation(Cancellation::new(move |_| {
-        log.lock().unwrap().put("/hot/key", "new") > 0
+        test_store.lock().unwrap().put("/hot/key", "new") > 0
     }));
     assert_eq!(
         usage::report_store(&writing_reader, b"/hot/", 10)
@@ -232,9 +232,9 @@ fn long_histories_and_names_are_measured_in_steps_without_blocking_writes() {
     );
     assert!(reader.revision() >= revision + 3);
 
-    let cancelled = reader.with_cancellation(Cancellation::new(|_| false));
+    let cancelled_reader = reader.with_cancellation(Cancellation::new(|_| false));
     assert_eq!(
-        usage::report_store(&cancelled, b"", 10),
+        usage::report_store(&cancelled_reader, b"", 10),
         Err(ApplyError::Interrupted)
     );
 }

@@ -264,20 +264,20 @@ impl<B: ServerBackend> ClientPort<B> {
         let account = self.in_flight.account(remote);
         let socket = TrackedSocket::new(stream, account.clone());
         let slot = ConnectionSlot::new(socket, permit, &self.options, &self.stop);
-        let opening = self.endpoint.security.handshake(slot.socket.io(), remote);
-        let opening = self.options.failures.watch(remote, opening);
-        let opening = timeout_at(slot.first_request_deadline, opening);
-        let opened = tokio::select! {
+        let handshake = self.endpoint.security.handshake(slot.socket.io(), remote);
+        let handshake = self.options.failures.watch(remote, handshake);
+        let handshake = timeout_at(slot.first_request_deadline, handshake);
+        let handshake_result = tokio::select! {
             biased;
             () = self.stop.cancelled() => return Ok(()),
             () = slot.permit.evicted() => return Err(EVICTED.into()),
-            opened = opening => opened,
+            handshake_result = handshake => handshake_result,
         };
         let HttpConnection {
             io,
             is_http2,
             client,
-        } = opened.map_err(|_| NO_REQUEST)??;
+        } = handshake_result.map_err(|_| NO_REQUEST)??;
         if is_http2 {
             let port = Arc::clone(&self);
             let permit = slot.permit.clone();
@@ -285,19 +285,20 @@ impl<B: ServerBackend> ClientPort<B> {
             let start = move |request: Request<RecvStream>, reply, streams: &GrpcStreams| {
                 let open_request = permit.start_request();
                 let request = request.map(|body| IncomingBody::new(body, &rpc_account));
-                let (arrival, mut routed) = port.route(request, client.clone(), &rpc_account);
+                let (request_state, mut routed_request) =
+                    port.route(request, client.clone(), &rpc_account);
                 let port = Arc::clone(&port);
                 let streams = streams.clone();
                 async move {
-                    let responding = serve_request(
-                        arrival,
+                    let serve_future = serve_request(
+                        request_state,
                         open_request,
-                        &mut routed,
+                        &mut routed_request,
                         reply,
                         &streams,
                         &port.tasks,
                     );
-                    if let Err(error) = responding.await {
+                    if let Err(error) = serve_future.await {
                         tracing::debug!(%error, "a response was not sent");
                     }
                 }
@@ -317,20 +318,20 @@ impl<B: ServerBackend> ClientPort<B> {
     }
 
     fn http2_builder(&self) -> (server::Builder, Windows) {
-        let mut options = server::Builder::new();
+        let mut builder = server::Builder::new();
         // Like etcd, omit the setting if there is no limit. grpc-java reads it as a signed number.
         if self.options.max_concurrent_streams != u32::MAX {
             let streams = self.options.max_concurrent_streams.min(i32::MAX as u32);
-            options.max_concurrent_streams(streams);
+            builder.max_concurrent_streams(streams);
         }
-        options
+        builder
             .max_frame_size(framing::FRAME_BYTES_MAX as u32)
             .max_header_list_size(HEADERS_BYTES_MAX)
             .max_pending_accept_reset_streams(MAX_RESET_STREAMS)
             .max_local_error_reset_streams(Some(MAX_RESET_STREAMS));
-        let wide = Arc::clone(&self.wide_window_permits);
-        let windows = Windows::new(&mut options, self.in_flight.bytes(), wide);
-        (options, windows)
+        let wide_window_permits = Arc::clone(&self.wide_window_permits);
+        let windows = Windows::new(&mut builder, self.in_flight.bytes(), wide_window_permits);
+        (builder, windows)
     }
 
     fn route(
@@ -343,22 +344,26 @@ impl<B: ServerBackend> ClientPort<B> {
         let path = request.uri().path();
         match &self.endpoint.grpc {
             Some(services) if is_grpc => {
-                let arrival = RequestState::new(&request, Traffic::for_path(path), account);
+                let request_state = RequestState::new(&request, Traffic::for_path(path), account);
                 let request = Box::new(services.open_with_account(request, client, account));
-                (arrival, RoutedRequest::Grpc(Arc::clone(services), request))
+                (
+                    request_state,
+                    RoutedRequest::Grpc(Arc::clone(services), request),
+                )
             }
             _ => {
-                let arrival = RequestState::new(&request, gateway::traffic_class(path), account);
+                let request_state =
+                    RequestState::new(&request, gateway::traffic_class(path), account);
                 let port = Arc::clone(self);
                 let account = account.clone();
                 let request = request.map(axum::body::Body::new);
                 let response = async move { port.serve_http(request, client, account).await };
                 let services = self.endpoint.grpc.as_ref();
-                let errors = services
+                let error_format = services
                     .map(|services| gateway::ErrorFormat::for_version(services.options.version));
                 (
-                    arrival,
-                    RoutedRequest::Http(Box::pin(response), errors.unwrap_or_default()),
+                    request_state,
+                    RoutedRequest::Http(Box::pin(response), error_format.unwrap_or_default()),
                 )
             }
         }
@@ -406,7 +411,7 @@ impl<B: ServerBackend> Respond for RoutedRequest<B> {
                 }
                 response::grpc(Err(services.reject(request.path())))
             }
-            RoutedRequest::Http(_, errors) => errors
+            RoutedRequest::Http(_, error_format) => error_format
                 .unary_response(&ServerError::TooManyRequests)
                 .map(ResponseBody::Http),
         }

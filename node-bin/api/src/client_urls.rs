@@ -94,22 +94,26 @@ impl ClientUrls {
         } else {
             "grpc"
         };
-        let shared = clients
+        let client_announcements = clients
             .iter()
             .map(|listener| Announcement::new(listener, traffic));
-        let separate = http_only
+        let http_announcements = http_only
             .iter()
             .map(|listener| Announcement::new(listener, "http"));
-        let announcements: Vec<_> = shared.chain(separate).collect();
+        let announcements: Vec<_> = client_announcements.chain(http_announcements).collect();
         let gate = self.gate();
-        self.stop.run_until_cancelled(gate.unblocked()).await;
+        self.stop
+            .run_until_cancelled(gate.wait_until_unblocked())
+            .await;
         if self.founded_alone {
-            let listening = bootstrap_guard::listen(&self.member);
-            self.stop.run_until_cancelled(listening).await;
+            let listen_future = bootstrap_guard::listen(&self.member);
+            self.stop.run_until_cancelled(listen_future).await;
         }
-        let mut publishing = pin!(async {
-            self.stop.run_until_cancelled(gate.admitted()).await;
-            let checking = async {
+        let mut publish_future = pin!(async {
+            self.stop
+                .run_until_cancelled(gate.wait_until_admitted())
+                .await;
+            let restore_check = async {
                 if !gate.has_bootstrapped() {
                     return Ok(());
                 }
@@ -117,15 +121,15 @@ impl ClientUrls {
                 self.stop.run_until_cancelled(check).await.unwrap_or(Ok(()))
             };
             // A restart skips the check, so it runs as early as possible.
-            tokio::try_join!(tasks::publish(&self.member, &self.stop), checking).map(drop)
+            tokio::try_join!(tasks::publish(&self.member, &self.stop), restore_check).map(drop)
         });
-        let isolated = async {
+        let local_fallback = async {
             tasks::wait_until_local_fallback(&self.member).await;
             gate.open_early().await;
         };
         tokio::select! {
-            published = &mut publishing => {
-                published?;
+            publish_result = &mut publish_future => {
+                publish_result?;
                 if gate.blocked_reason().is_some() {
                     // The member was stopped before its admission.
                     return Ok(());
@@ -133,10 +137,10 @@ impl ClientUrls {
                 self.start_listeners(clients, http_only);
             }
             // A member that starts empty has nothing worth serving.
-            () = isolated, if !gate.has_bootstrapped() => {
+            () = local_fallback, if !gate.has_bootstrapped() => {
                 tracing::warn!("this member is not ready; serving only status requests, snapshots and serializable reads");
                 self.start_listeners(clients, http_only);
-                publishing.await?;
+                publish_future.await?;
             }
         }
         while gate.awaits_promotion(&self.member) && !self.stop.is_cancelled() {
@@ -172,14 +176,14 @@ impl ClientUrls {
 
     /// Serves plaintext gRPC on connections that the embedding program has accepted.
     #[doc(hidden)]
-    pub fn serve_connections(&self, accepted: mpsc::Receiver<Accepted>) {
+    pub fn serve_connections(&self, accepted_rx: mpsc::Receiver<Accepted>) {
         let endpoint = Endpoint {
             grpc: Some(self.services.clone()),
             http: Router::new(),
             security: Security::Plain,
         };
         let options = self.options(ConnectionLimit::new("client", self.shares.clients));
-        self.spawn(PeerListener::Given(accepted), endpoint, options);
+        self.spawn(PeerListener::Given(accepted_rx), endpoint, options);
     }
 
     /// Propagates changes in the member's health to the services. Runs until the future is dropped.
@@ -204,8 +208,8 @@ impl ClientUrls {
             let grace_deadline = stalled_since.map(|since| since + grace_period);
             let grace_deadline =
                 grace_deadline.filter(|grace_deadline| Instant::now() < *grace_deadline);
-            let behind = current.behind().filter(|_| grace_deadline.is_none());
-            self.services.close_streams_while_behind(behind);
+            let fault = current.behind().filter(|_| grace_deadline.is_none());
+            self.services.close_streams_while_behind(fault);
             // Neither `changed` can fail, because `self` keeps both senders alive.
             tokio::select! {
                 _ = ready.changed() => {}
@@ -330,10 +334,10 @@ fn profiler_routes(config: &node_config::Config) -> Router {
 async fn mark_secure(mut request: Request) -> Request {
     let client = request.extensions().get::<ClientInfo>();
     let client = client.filter(|client| client.is_secure).cloned();
-    if let Some(Ok(caller)) =
+    if let Some(Ok(client_context)) =
         client.map(|client| ClientContext::new(client, request.headers().clone()))
     {
-        let common_name = caller.common_name().map(Into::into);
+        let common_name = client_context.common_name().map(Into::into);
         request
             .extensions_mut()
             .insert(SecureClient { common_name });

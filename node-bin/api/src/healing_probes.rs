@@ -51,7 +51,7 @@ pub fn serve_status(
     let router = Router::new().fallback(move |request: Request| {
         std::future::ready(respond(&request, &status(), &metrics))
     });
-    let serving = listeners.into_iter().map(|listener| {
+    let servers = listeners.into_iter().map(|listener| {
         let endpoint = Endpoint::<RunningMember> {
             grpc: None,
             http: router.clone(),
@@ -63,7 +63,7 @@ pub fn serve_status(
         };
         client_port::serve(listener.socket, endpoint, options.clone(), stop.clone()).boxed()
     });
-    join_all(serving.collect::<Vec<_>>()).map(drop).boxed()
+    join_all(servers.collect::<Vec<_>>()).map(drop).boxed()
 }
 
 fn respond(request: &Request, status: &str, metrics: &Metrics) -> Response {

@@ -230,7 +230,7 @@ impl LocalClient {
         let client = self.clone();
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
-            let forwarding = async {
+            let forward_future = async {
                 if let Err(error) = client.forward(path, requests, &sender).await {
                     // Fails if the stream has been dropped.
                     let _ = sender.send(Err(error)).await;
@@ -239,7 +239,7 @@ impl LocalClient {
             tokio::select! {
                 // Poll the forwarder first, so that the reader gets the final error if the channel has room for it.
                 biased;
-                () = forwarding => {}
+                () = forward_future => {}
                 () = sender.closed() => {}
                 () = stop.cancelled() => {}
             }
@@ -258,8 +258,10 @@ impl LocalClient {
             return Err(ServerError::Stopped);
         }
         let services = self.services.upgrade().ok_or(ServerError::Stopped)?;
-        let mut caller = ClientContext::local(self.token);
-        services.call(path, &mut caller, &mut requests).await
+        let mut client_context = ClientContext::local(self.token);
+        services
+            .call(path, &mut client_context, &mut requests)
+            .await
     }
 
     /// Forwards the responses of a streaming RPC to the reader.

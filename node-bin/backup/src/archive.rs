@@ -112,8 +112,8 @@ impl Archive {
 
     /// Lists a single history.
     pub fn history(&self, id: HistoryId) -> Result<History, BackupError> {
-        let found = self.list(Some(id))?.pop();
-        found.ok_or_else(|| BackupError::NoHistory(id.to_string()))
+        let history = self.list(Some(id))?.pop();
+        history.ok_or_else(|| BackupError::NoHistory(id.to_string()))
     }
 
     fn list(&self, only_history: Option<HistoryId>) -> Result<Vec<History>, BackupError> {

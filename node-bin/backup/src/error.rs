@@ -104,10 +104,10 @@ pub enum BackupError {
          corrupt; check the cluster with `etcdctl doctor --hash`"
     )]
     BaseMismatch { base: String, part: &'static str },
-    #[error("{source}; history {history} is usable up to entry {reached}, which you can export with --before {}", .reached + 1)]
+    #[error("{source}; history {history} is usable up to entry {reached_index}, which you can export with --before {}", .reached_index + 1)]
     ReplayStopped {
         history: String,
-        reached: u64,
+        reached_index: u64,
         source: Box<BackupError>,
     },
     #[error(

@@ -179,6 +179,6 @@ impl fmt::Display for Name {
 
 /// Converts to milliseconds since the Unix epoch. Earlier times become 0.
 pub fn unix_ms(time: SystemTime) -> u64 {
-    let since = time.duration_since(SystemTime::UNIX_EPOCH);
-    since.map_or(0, |since| since.as_millis() as u64)
+    let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH);
+    since_epoch.map_or(0, |since_epoch| since_epoch.as_millis() as u64)
 }

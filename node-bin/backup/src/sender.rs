@@ -194,9 +194,9 @@ impl Sender {
     pub fn new(destination: Destination, store: &Store, options: SenderOptions) -> Sender {
         let recorder = &options.recorder;
         let failures = Arc::new(Failures::new(recorder));
-        let after = store.applied().0;
+        let applied_index = store.applied().0;
         let bytes = BACKUP_QUEUE.gauge(recorder, &[]);
-        let queue = Queue::new(after, options.clock, bytes, failures.clone());
+        let queue = Queue::new(applied_index, options.clock, bytes, failures.clone());
         Sender {
             destination: Arc::new(destination),
             reader: store.reader(),

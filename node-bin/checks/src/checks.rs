@@ -25,20 +25,20 @@ type Check = fn(&Cluster, &mut Collector);
 #[rustfmt::skip]
 const CHECKS: [(&str, Check, &str); 35] = [
     ("reach", members::reachability, "troubleshooting"),
-    ("split", members::split, "runbooks/lost-data"),
+    ("split", members::split_brain, "runbooks/lost-data"),
     ("unwell", members::unhealthy, "runbooks/unhealthy-member"),
     ("cut-off", links::cut_off, "runbooks/peer-connectivity"),
-    ("corrupt", storage::corrupt, "runbooks/corruption"),
+    ("corrupt", storage::corruption, "runbooks/corruption"),
     ("space-alarm", storage::space_alarm, "runbooks/nospace"),
-    ("prefix", features::prefix, "runbooks/prefix-quota"),
-    ("healing", features::healing, "runbooks/self-healing"),
+    ("prefix", features::prefix_quota, "runbooks/prefix-quota"),
+    ("healing", features::self_healing, "runbooks/self-healing"),
     ("members-file", members_file::mismatch, "members-file"),
     ("disk-log", latency::slow_wal_disk, "runbooks/slow-disk"),
     ("disk-store", latency::slow_backend_disk, "runbooks/slow-disk"),
-    ("network", links::network, "runbooks/peer-connectivity"),
-    ("one-way", links::one_way, "runbooks/peer-connectivity"),
+    ("network", links::network_latency, "runbooks/peer-connectivity"),
+    ("one-way", links::one_way_links, "runbooks/peer-connectivity"),
     ("one-slow", latency::slow_outlier, "runbooks/slow-disk"),
-    ("behind", latency::behind, "runbooks/follower-behind"),
+    ("behind", latency::apply_lag, "runbooks/follower-behind"),
     ("quorum", quorum::quorum, "runbooks/quorum-loss"),
     ("leader", quorum::leader, "runbooks/quorum-loss"),
     ("elections", quorum::elections, "runbooks/leader-elections"),
@@ -46,11 +46,11 @@ const CHECKS: [(&str, Check, &str); 35] = [
     ("overload", latency::overload, "runbooks/overload"),
     ("apply", latency::slow_apply, "runbooks/overload"),
     ("late", latency::late_heartbeats, "runbooks/leader-elections"),
-    ("drops", links::drops, "runbooks/peer-connectivity"),
+    ("drops", links::dropped_messages, "runbooks/peer-connectivity"),
     ("quota", storage::quota, "runbooks/nospace"),
     ("free", storage::fragmentation, "space"),
     ("compact", storage::compaction, "space"),
-    ("certificate", certificates::certificate, "runbooks/certificate-expired"),
+    ("certificate", certificates::certificate_expiry, "runbooks/certificate-expired"),
     ("clock", maintenance::clock_skew, "checklist"),
     ("files", maintenance::file_descriptors, "runbooks/file-descriptors"),
     ("watchers", maintenance::slow_watchers, "runbooks/overload"),
@@ -97,20 +97,20 @@ pub fn run_checks_with_context(
 ) -> Report {
     let mut report = Report::default();
     for (id, check, _) in CHECKS.into_iter().filter(|(id, ..)| is_wanted(id)) {
-        let mut notes = Collector::new(id, context);
+        let mut collector = Collector::new(id, context);
         if cluster.unlisted.is_none() || !CHECKS_NEEDING_MEMBER_LIST.contains(&id) {
-            check(cluster, &mut notes);
+            check(cluster, &mut collector);
         }
         if cluster.unlisted.is_some() {
-            notes.incomplete_reasons =
+            collector.incomplete_reasons =
                 vec!["only the members at the given endpoints were checked".into()];
         }
         report.checks += 1;
         report.fine +=
-            usize::from(notes.findings.is_empty() && notes.incomplete_reasons.is_empty());
-        report.findings.append(&mut notes.findings);
-        if !notes.incomplete_reasons.is_empty() {
-            let reason = notes.incomplete_reason();
+            usize::from(collector.findings.is_empty() && collector.incomplete_reasons.is_empty());
+        report.findings.append(&mut collector.findings);
+        if !collector.incomplete_reasons.is_empty() {
+            let reason = collector.incomplete_reason();
             report.not_possible.push(NotPossible { id, why: reason });
         }
     }

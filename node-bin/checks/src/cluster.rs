@@ -103,8 +103,8 @@ impl Cluster {
     /// Returns the leader. If several members claim leadership, the one with the highest applied index wins.
     pub fn leader(&self) -> Option<&Member> {
         let leaders = self.members.iter().filter(|member| member.is_leader());
-        let applied = |member: &Member| member.value(|now| now.applied).unwrap_or(0.0);
-        leaders.max_by(|a, b| applied(a).total_cmp(&applied(b)))
+        let applied_index = |member: &Member| member.value(|now| now.applied).unwrap_or(0.0);
+        leaders.max_by(|a, b| applied_index(a).total_cmp(&applied_index(b)))
     }
 
     /// Returns how many entries `member` is behind the highest applied index in the cluster.
@@ -135,11 +135,11 @@ impl Cluster {
         &self,
         reading: fn(&Member) -> Option<&Reading>,
     ) -> Option<f64> {
-        let applied = self
+        let applied_indexes = self
             .members
             .iter()
             .filter_map(|member| reading(member)?.applied);
-        applied.reduce(f64::max)
+        applied_indexes.reduce(f64::max)
     }
 
     /// The alarms reported by any member.

@@ -38,7 +38,7 @@ pub struct Context {
 pub struct Details {
     /// Additional metrics from the same scrape as [`Member::before`].
     pub before: ExtraMetrics,
-    /// Additional metrics from the same scrape as [`Member::current_state`].
+    /// Additional metrics from the same scrape as [`Member::now`].
     pub now: ExtraMetrics,
     /// The certificates that the member presented in TLS handshakes, keyed by the flag that configures them.
     pub presented_certificates: BTreeMap<String, Validity>,
@@ -56,9 +56,9 @@ pub struct ExtraMetrics {
     pub(crate) can_heal: bool,
     pub(crate) heal_step: Option<String>,
     pub(crate) heals: f64,
-    /// Whether the cluster differs from the member's list. `None` without `--members-file`.
+    /// Whether the cluster's membership differs from the member's members file. `None` without `--members-file`.
     pub(crate) list_differs: Option<bool>,
-    /// What keeps the cluster from following that list: the reason, and the name of the member concerned.
+    /// What prevents the cluster from matching the members file: the reason, and the name of the member concerned.
     pub(crate) list_blocker: Option<[String; 2]>,
     /// Whether `--auto-defrag` is enabled. `None` for etcd members and for node-bin versions that predate this metric.
     pub(crate) auto_defrag: Option<bool>,
@@ -183,7 +183,7 @@ impl ExtraMetrics {
 impl Details {
     /// Bytes of Raft messages received from `from` between the two readings. A missing series counts as zero, because
     /// etcd only creates it on the first byte.
-    pub(crate) fn received(&self, from: &str) -> Option<f64> {
+    pub(crate) fn received_bytes_from(&self, from: &str) -> Option<f64> {
         let bytes_in = |metrics: &ExtraMetrics| metrics.received.get(from).copied().unwrap_or(0.0);
         (!self.before.received.is_empty()).then(|| bytes_in(&self.now) - bytes_in(&self.before))
     }
@@ -202,7 +202,8 @@ impl Context {
         leader
             .window()
             .filter(|window| window.before.is_leader == Some(true))?;
-        let receives_from = |peer: &Member| Some(self.details(leader).received(&peer.id)? > 0.0);
+        let receives_from =
+            |peer: &Member| Some(self.details(leader).received_bytes_from(&peer.id)? > 0.0);
         // If the leader receives nothing from any member, suspect the leader and not the follower. The exception is a
         // leader that forms a quorum by itself.
         let is_leader_healthy = cluster.majority() == 1
@@ -242,8 +243,9 @@ impl Context {
             .filter(|changes| *changes == 0.0)?;
         let leader = cluster.leader()?;
         let details = self.details(member);
-        let active = window.now.links.iter().filter(|(_, link)| link.is_active);
-        let send_rates = active.filter_map(|(id, _)| window.link_rate(id, |link| link.sent_bytes));
+        let active_links = window.now.links.iter().filter(|(_, link)| link.is_active);
+        let send_rates =
+            active_links.filter_map(|(id, _)| window.link_rate(id, |link| link.sent_bytes));
         let send_rates: Vec<f64> = send_rates.collect();
         let rate_per_link = send_rates
             .iter()
@@ -255,12 +257,14 @@ impl Context {
         // keeps one of them busy, it sends at most half the usual number of link heartbeats.
         let (min_expected, max_with_dead_link) = match leader.is_node_bin() {
             false => (links, links - 1.0),
-            true if details.received(&leader.id)? >= BUSY_BYTES_PER_SECOND * window.seconds() => {
+            true if details.received_bytes_from(&leader.id)?
+                >= BUSY_BYTES_PER_SECOND * window.seconds() =>
+            {
                 (links - 1.0, links - 1.5)
             }
             true => (links - 1.0, links - 1.0),
         };
-        let measured_links = details.received("0")? / (rate_per_link * window.seconds());
+        let measured_links = details.received_bytes_from("0")? / (rate_per_link * window.seconds());
         // Depending on timing, the sample may contain one extra heartbeat per stream. The measured value can equal this
         // bound exactly, so the comparison below allows for rounding errors.
         let jitter = 1.0 + 1.0 / (window.seconds() / LINK_HEARTBEAT_INTERVAL).floor();
@@ -275,8 +279,8 @@ impl Context {
     /// a forwarded port.
     pub fn classify_unreachable(&self, cluster: &mut Cluster) {
         let members = cluster.members.iter();
-        let are_down: Vec<bool> = members.map(|peer| self.seems_down(cluster, peer)).collect();
-        for (member, is_down) in cluster.members.iter_mut().zip(are_down) {
+        let down_flags: Vec<bool> = members.map(|peer| self.seems_down(cluster, peer)).collect();
+        for (member, is_down) in cluster.members.iter_mut().zip(down_flags) {
             if !is_down && !member.is_unstarted && member.silent.is_some() {
                 member.unread = member.silent.take();
             }
@@ -298,7 +302,7 @@ impl Context {
             let is_active = now.links.get(&member.id).is_some_and(|link| link.is_active);
             let bytes = observer
                 .window()
-                .and(self.details(observer).received(&member.id));
+                .and(self.details(observer).received_bytes_from(&member.id));
             let is_leader = |reading: &Reading| reading.is_leader == Some(true);
             let was_leader_throughout =
                 observer.before.as_ref().is_some_and(is_leader) && is_leader(now);

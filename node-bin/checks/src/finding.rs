@@ -190,7 +190,12 @@ impl<'a> Collector<'a> {
         tail: Option<Tail>,
         limit: f64,
     ) {
-        if let Some(Tail { slow, count, above }) = tail.filter(|tail| tail.above >= limit) {
+        if let Some(Tail {
+            slow_count: slow,
+            count,
+            latency: above,
+        }) = tail.filter(|tail| tail.latency >= limit)
+        {
             self.add_member_finding(Level::Hint, member, &format!("{symptom} at some point"))
                 .explain(format!(
                     "{slow} of {count} {event_name} since startup took more than {}. There are too few recent ones to \

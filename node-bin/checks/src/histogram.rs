@@ -25,12 +25,12 @@ pub struct Histogram {
 /// The tail latency of a histogram.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Tail {
-    /// The number of observations that took longer than `above`.
-    pub slow: f64,
+    /// The number of observations that took longer than `latency`.
+    pub slow_count: f64,
     pub count: f64,
     /// The latency that the slow observations exceeded. It is a bucket bound or 0, so it is exact, unlike an
     /// interpolated percentile.
-    pub above: f64,
+    pub latency: f64,
 }
 
 impl Histogram {
@@ -65,17 +65,18 @@ impl Histogram {
         } else {
             0.5
         };
-        let tails = self.buckets.iter().map(|&(above, within)| Tail {
-            slow: count - within,
+        let tails = self.buckets.iter().map(|&(bound, cumulative_count)| Tail {
+            slow_count: count - cumulative_count,
             count,
-            above,
+            latency: bound,
         });
-        let tails = tails.filter(|tail| tail.slow >= MIN_COUNT && tail.slow > fraction * count);
-        let highest = tails.max_by(|a, b| a.above.total_cmp(&b.above));
+        let tails =
+            tails.filter(|tail| tail.slow_count >= MIN_COUNT && tail.slow_count > fraction * count);
+        let highest = tails.max_by(|a, b| a.latency.total_cmp(&b.latency));
         Some(highest.unwrap_or(Tail {
-            slow: count,
+            slow_count: count,
             count,
-            above: 0.0,
+            latency: 0.0,
         }))
     }
 

@@ -43,10 +43,12 @@ pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> 
         why: reason,
     };
     let mut members = cluster.members.iter();
-    if let Some(busy) = members.find(|peer| peer.value(|now| now.snapshots_in_flight) > Some(0.0)) {
+    if let Some(busy_member) =
+        members.find(|peer| peer.value(|now| now.snapshots_in_flight) > Some(0.0))
+    {
         return restart(
             Answer::No,
-            format!("{} is sending or receiving a snapshot.", busy.name),
+            format!("{} is sending or receiving a snapshot.", busy_member.name),
         );
     }
     let has_expired_certificate = |peer: &&Member| {
@@ -56,18 +58,18 @@ pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> 
             .certificates
             .iter()
             .chain(&details.presented_certificates);
-        certificates.any(|(flag, lifetime)| flag.starts_with("peer-") && lifetime.end < context.at)
+        certificates.any(|(flag, validity)| flag.starts_with("peer-") && validity.end < context.at)
     };
-    let expired = list(
+    let expired_members = list(
         cluster
             .members
             .iter()
             .filter(has_expired_certificate)
             .map(|peer| &peer.name),
     );
-    if !expired.is_empty() {
+    if !expired_members.is_empty() {
         let reason = format!(
-            "A peer certificate of {expired} has expired, so new connections would fail. Renew it first."
+            "A peer certificate of {expired_members} has expired, so new connections would fail. Renew it first."
         );
         return restart(Answer::No, reason);
     }

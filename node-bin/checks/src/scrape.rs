@@ -36,7 +36,7 @@ impl<'a> Sample<'a> {
     }
 
     /// Returns the value of a label, without unescaping it.
-    pub(crate) fn label(&self, wanted: &str) -> Option<&'a str> {
+    pub(crate) fn label(&self, label_name: &str) -> Option<&'a str> {
         let mut is_escaped = false;
         let mut parts = self.labels.split(move |char| {
             let is_quote = char == '"' && !is_escaped;
@@ -46,7 +46,7 @@ impl<'a> Sample<'a> {
         loop {
             let name = parts.next()?;
             let value = parts.next()?;
-            if name.trim_matches([',', '=', ' ']) == wanted {
+            if name.trim_matches([',', '=', ' ']) == label_name {
                 return Some(value);
             }
         }

@@ -11,8 +11,8 @@ const IDS: [&str; 3] = ["a", "b", "c"];
 /// Records `count` observations of the given duration, in buckets that double from 0.1 ms.
 fn observe(histogram: &mut Histogram, count: f64, seconds: f64) {
     for bound in (0..16).map(|n| 0.0001 * f64::from(1 << n)) {
-        let within = if seconds <= bound { count } else { 0.0 };
-        histogram.add("_bucket", Some(bound), within);
+        let bucket_count = if seconds <= bound { count } else { 0.0 };
+        histogram.add("_bucket", Some(bound), bucket_count);
     }
     histogram.add("_count", None, count);
     histogram.add("_sum", None, count * seconds);
@@ -208,7 +208,7 @@ fn each_fault_is_reported_for_the_right_member() {
         let mut cluster = healthy_cluster();
         fault(&mut cluster);
         let findings = examine(&cluster, |_| true).findings;
-        let found = findings.iter().map(|finding| {
+        let actual = findings.iter().map(|finding| {
             (
                 finding.id,
                 finding.level,
@@ -216,7 +216,7 @@ fn each_fault_is_reported_for_the_right_member() {
             )
         });
         assert_eq!(
-            found.collect::<Vec<_>>(),
+            actual.collect::<Vec<_>>(),
             *expected,
             "case {index}: {findings:#?}"
         );
@@ -227,11 +227,11 @@ fn each_fault_is_reported_for_the_right_member() {
         );
     }
     for id in check_ids() {
-        let detailed = details::CASES.iter().flat_map(|(_, expected, _)| *expected);
+        let context_cases = details::CASES.iter().flat_map(|(_, expected, _)| *expected);
         let mut expected = CASES
             .iter()
             .flat_map(|(_, expected)| *expected)
-            .chain(detailed);
+            .chain(context_cases);
         assert!(
             expected.any(|(expected_id, ..)| *expected_id == id),
             "no case for {id}"
@@ -365,7 +365,9 @@ fn a_scrape_is_summed_over_its_series() {
         (Some(Kind::Go), Some(false))
     );
     assert_eq!(
-        link.round_trip.tail().map(|tail| (tail.slow, tail.above)),
+        link.round_trip
+            .tail()
+            .map(|tail| (tail.slow_count, tail.latency)),
         Some((3.0, 0.1))
     );
     assert_eq!(Reading::from_metrics("<html>", 0.0), None);

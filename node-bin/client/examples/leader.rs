@@ -1,5 +1,5 @@
-//! Campaigns in an election, leads for ten seconds, and resigns. Run two copies with different names to see the
-//! handover.
+//! Campaigns in an election, leads for ten seconds, and resigns. Run two copies with different names to see leadership
+//! pass from one to the other.
 
 use std::{env, time::Duration};
 

@@ -235,9 +235,9 @@ impl Client {
     /// Like [`stream`](Self::stream), but starts a bidirectional streaming RPC.
     ///
     /// # Errors
-    /// Same as [`operation`](Self::call).
-    pub async fn duplex(&self, path: &str, first: Bytes) -> Result<Rpc> {
-        Ok(self.send_rpc(path, first, RpcKind::Duplex).await?.0)
+    /// Same as [`call`](Self::call).
+    pub async fn duplex(&self, path: &str, first_request: Bytes) -> Result<Rpc> {
+        Ok(self.send_rpc(path, first_request, RpcKind::Duplex).await?.0)
     }
 
     /// Retries an idempotent operation on transient errors, because its proposal can be lost in a leader change.
@@ -330,7 +330,7 @@ impl Client {
         loop {
             let (error, failed_policy) = match self.token().await {
                 Ok(token) => match self.attempt(path, &request, policy, kind, token).await {
-                    Ok(done) => return Some(Ok(done)),
+                    Ok(result) => return Some(Ok(result)),
                     Err(error) => (error, policy),
                 },
                 Err(error) => (

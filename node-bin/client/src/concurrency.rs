@@ -65,8 +65,8 @@ impl Entry {
         let mut results = first_keys(response);
         let own_kv = results.next().flatten();
         let oldest = results.next().flatten();
-        let created = own_kv.as_ref().map(|kv| kv.create_revision);
-        let rev = created.unwrap_or(header.unwrap_or_default().revision);
+        let create_revision = own_kv.as_ref().map(|kv| kv.create_revision);
+        let rev = create_revision.unwrap_or(header.unwrap_or_default().revision);
         Entry {
             own: LeaderKey {
                 key: contender_key(&name, lease),

@@ -69,14 +69,14 @@ impl Config {
 
     /// Applies the values of `--cacert`, `--cert`, `--key` and `--insecure-skip-tls-verify`. An empty path, as produced
     /// by an unset shell variable, is treated as absent.
-    pub fn set_tls_flags(&mut self, files: [&Option<String>; 3], skips_verify: bool) {
+    pub fn set_tls_flags(&mut self, files: [&Option<String>; 3], skip_verify: bool) {
         let non_empty = |file: &Option<String>| file.clone().filter(|path| !path.is_empty());
         [
             self.tls.trusted_ca_file,
             self.tls.cert_file,
             self.tls.key_file,
         ] = files.map(|file| non_empty(file).map(Into::into));
-        self.tls.self_signed = skips_verify;
+        self.tls.self_signed = skip_verify;
     }
 
     /// Sets the dial timeout, the keepalive interval and the keepalive timeout, in that order. As with etcd's flags, 0

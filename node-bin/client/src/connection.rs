@@ -51,7 +51,7 @@ pub(crate) struct Connection {
     /// then move to another member as well.
     pub(crate) abandoned: CancellationToken,
     /// Set when this member is found to have no leader while another member has one. A panic during that check leaves
-    /// the cell unset, so [`Call`](crate::Call) stays unwind safe.
+    /// the cell unset, so [`Rpc`](crate::Rpc) stays unwind safe.
     pub(crate) partitioned: AssertUnwindSafe<OnceCell<()>>,
     requests: SendRequest<Bytes>,
     state: Arc<State>,
@@ -128,10 +128,10 @@ impl Connection {
             .max_local_error_reset_streams(None)
             .enable_push(false)
             .handshake(io);
-        let (requests, mut frames) = handshake.await.map_err(|error| describe(&error))?;
-        let mut pings = frames.ping_pong().ok_or("no pings")?;
+        let (requests, mut h2_connection) = handshake.await.map_err(|error| describe(&error))?;
+        let mut pings = h2_connection.ping_pong().ok_or("no pings")?;
         let mut closed = Box::pin(async move {
-            let Err(error) = frames.await else {
+            let Err(error) = h2_connection.await else {
                 return ("closed by the member".to_owned(), false);
             };
             // A GOAWAY or a TLS alert shows that the port and the scheme are right.
@@ -277,8 +277,8 @@ async fn run_keepalive(
 ) {
     let mut receive_count = 0;
     let mut has_received = || {
-        let now = state.receive_count.load(Relaxed);
-        mem::replace(&mut receive_count, now) != now
+        let current_count = state.receive_count.load(Relaxed);
+        mem::replace(&mut receive_count, current_count) != current_count
     };
     loop {
         // Check in small steps, so that the ping is sent one interval after the last data arrived.

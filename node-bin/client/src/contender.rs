@@ -138,9 +138,9 @@ impl Contender {
     pub(crate) fn fence(&self) -> impl Iterator<Item = Compare> {
         // This comparison reads the whole queue. It can be skipped once the lock is acquired, because later keys always
         // have a higher create revision.
-        let is_first = (!self.has_acquired.load(Relaxed))
+        let first_in_queue = (!self.has_acquired.load(Relaxed))
             .then(|| concurrency::no_older_contender(&self.leader_key));
-        is_first
+        first_in_queue
             .into_iter()
             .chain([created_at(&self.leader_key.key, self.leader_key.rev)])
     }
@@ -149,10 +149,10 @@ impl Contender {
     /// Returns the revision at which this was observed. This method is cancel-safe.
     ///
     /// # Errors
-    /// Returns `Expired` if the lease ends or the key is deleted, or the cluster's error if it rejects a request.
+    /// Returns `Expired` if the lease expires or the key is deleted, or the cluster's error if it rejects a request.
     /// Transient errors are retried for as long as the lease is alive.
     pub async fn acquire(&self) -> Result<i64> {
-        let waiting = async {
+        let wait_until_first = async {
             let mut backoff = Backoff::new();
             loop {
                 match self.check_position().await {
@@ -164,7 +164,7 @@ impl Contender {
             }
         };
         let revision = tokio::select! {
-            revision = waiting => revision?,
+            revision = wait_until_first => revision?,
             () = self.lease.expired() => return Err(Error::Expired),
         };
         self.mark_acquired().map(|()| revision)

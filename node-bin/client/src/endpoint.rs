@@ -7,8 +7,8 @@ use transport_http_net::{PeerUrl, UrlError};
 /// Splits comma-separated lists into endpoints, ignoring whitespace, empty items and brackets around a list.
 pub fn split(lists: &[impl AsRef<str>]) -> Vec<String> {
     let endpoints = lists.iter().flat_map(|list| list.as_ref().split(','));
-    let endpoint = endpoints.map(|endpoint| {
-        let endpoint = endpoint.trim().trim_end_matches(']');
+    let trimmed = endpoints.map(|trimmed| {
+        let endpoint = trimmed.trim().trim_end_matches(']');
         let is_address = |rest: &str| {
             let inner = rest.split_once([']', '%']);
             inner.is_some_and(|(inner, _)| inner.parse::<Ipv6Addr>().is_ok())
@@ -16,7 +16,7 @@ pub fn split(lists: &[impl AsRef<str>]) -> Vec<String> {
         let rest = endpoint.strip_prefix('[').filter(|rest| !is_address(rest));
         rest.unwrap_or(endpoint).trim()
     });
-    let endpoints = endpoint.filter(|endpoints| !endpoints.is_empty());
+    let endpoints = trimmed.filter(|endpoints| !endpoints.is_empty());
     endpoints.map(Into::into).collect()
 }
 

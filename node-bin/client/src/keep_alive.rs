@@ -46,14 +46,14 @@ pub(crate) fn time_to_live(ttl: i64) -> Duration {
 #[derive(Default)]
 pub struct KeepAliveStream {
     /// The open stream, and how many renewals from the front of the queue have been sent on it.
-    open: Option<(Rpc, usize)>,
+    open_stream: Option<(Rpc, usize)>,
     queue: VecDeque<i64>,
 }
 
 impl KeepAliveStream {
     /// Replaces the queue with renewals for these leases.
     pub fn start(&mut self, ids: impl Into<VecDeque<i64>>) {
-        self.open.take_if(|(_, sent)| *sent > 0);
+        self.open_stream.take_if(|(_, sent)| *sent > 0);
         self.queue = ids.into();
     }
 
@@ -72,11 +72,11 @@ impl KeepAliveStream {
         let reopen = || async {
             let client = for_renewal(client, ttl);
             let first = request(&self.queue[0]).into();
-            let opening = client.send_rpc(LeaseKeepAliveRequest::PATH, first, RpcKind::KeepAlive);
-            opening.await.map(|(rpc, response)| (rpc, 1, response))
+            let open_rpc = client.send_rpc(LeaseKeepAliveRequest::PATH, first, RpcKind::KeepAlive);
+            open_rpc.await.map(|(rpc, response)| (rpc, 1, response))
         };
-        let mut renewed = None;
-        if let Some((mut rpc, sent)) = self.open.take() {
+        let mut outcome = None;
+        if let Some((mut rpc, sent)) = self.open_stream.take() {
             let connection = rpc.responses.slot.connection.clone();
             // Errors are ignored here, because a persistent one will recur on the new stream.
             let renewal = async {
@@ -96,13 +96,13 @@ impl KeepAliveStream {
                 }
                 opened
             };
-            renewed = tokio::select! {
+            outcome = tokio::select! {
                 biased;
                 renewed = renewal => renewed,
                 opened = hedge => Some(opened?),
             };
         }
-        let (rpc, sent, response) = match renewed {
+        let (rpc, sent, response) = match outcome {
             Some(renewed) => renewed,
             None => reopen().await?,
         };
@@ -110,7 +110,7 @@ impl KeepAliveStream {
         // etcd's gRPC proxy may respond out of order.
         let index = self.queue.range(..sent).position(|id| *id == response.id);
         self.queue.remove(index.unwrap_or(0));
-        self.open = Some((rpc, sent - 1));
+        self.open_stream = Some((rpc, sent - 1));
         Ok(response)
     }
 }
@@ -118,7 +118,8 @@ impl KeepAliveStream {
 /// Closes the stream gracefully in a background task, because etcd counts a cancelled stream as a failure.
 impl Drop for KeepAliveStream {
     fn drop(&mut self) {
-        if let (Some((mut rpc, _)), Ok(runtime)) = (self.open.take(), Handle::try_current()) {
+        if let (Some((mut rpc, _)), Ok(runtime)) = (self.open_stream.take(), Handle::try_current())
+        {
             rpc.requests.finish();
             runtime.spawn(async move { timeout(CLOSE_TIMEOUT, rpc.responses.next_bytes()).await });
         }

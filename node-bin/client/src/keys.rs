@@ -98,7 +98,8 @@ impl Key<'_> {
             .await
     }
 
-    /// Sets the key, attaches it to a lease, and returns the new revision. The key is deleted when the lease ends.
+    /// Sets the key, attaches it to a lease, and returns the new revision. The key is deleted when the lease expires or
+    /// is revoked.
     pub async fn put_with_lease(&self, value: impl AsRef<[u8]>, lease: &Lease) -> Result<i64> {
         let request = PutRequest {
             key: self.key.clone(),

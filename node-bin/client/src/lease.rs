@@ -55,20 +55,20 @@ impl Client {
     /// Returns any error of [`call`](Self::call), or `Expired` if the response took longer than the lease's TTL.
     pub async fn lease(&self, ttl: i64) -> Result<Lease> {
         let mut sent_at = Instant::now();
-        let granted = self.call(LeaseGrantRequest { ttl, id: 0 }).await?;
+        let grant = self.call(LeaseGrantRequest { ttl, id: 0 }).await?;
         // The client cannot tell when the lease was granted, and retries may have used up its TTL, so renew it now.
-        if sent_at.elapsed() > Lease::interval(granted.ttl) {
+        if sent_at.elapsed() > Lease::interval(grant.ttl) {
             sent_at = Instant::now();
-            if self.renew(granted.id, granted.ttl).await?.ttl <= 0 {
+            if self.renew(grant.id, grant.ttl).await?.ttl <= 0 {
                 return Err(Error::Expired);
             }
         }
-        let (expiry_tx, expiry) = watch::channel(sent_at + time_to_live(granted.ttl));
-        let renewals = keep_alive(self.clone(), granted.id, granted.ttl, expiry_tx);
+        let (expiry_tx, expiry) = watch::channel(sent_at + time_to_live(grant.ttl));
+        let renewals = keep_alive(self.clone(), grant.id, grant.ttl, expiry_tx);
         Ok(Lease {
             client: self.clone(),
-            id: granted.id,
-            ttl: granted.ttl,
+            id: grant.id,
+            ttl: grant.ttl,
             expiry,
             _renewals: AbortOnDropHandle::new(tokio::spawn(renewals)),
             revokes_on_drop: AtomicBool::new(false),
@@ -76,9 +76,9 @@ impl Client {
         })
     }
 
-    /// Renews a lease once. If the lease has ended, the response's `ttl` is not positive. Pass the last known TTL in
-    /// seconds as `ttl`, or 0 if it is unknown; the client uses it to fail over from a hung member before the lease
-    /// expires.
+    /// Renews a lease once. If the lease has expired or been revoked, the response's `ttl` is not positive. Pass the
+    /// last known TTL in seconds as `ttl`, or 0 if it is unknown; the client uses it to fail over from a hung member
+    /// before the lease expires.
     ///
     /// # Errors
     /// Same as [`call`](Self::call).
@@ -116,7 +116,7 @@ impl Lease {
         self.id
     }
 
-    /// Whether the lease may have ended, because it could not be renewed in time or a renewal found that it no longer
+    /// Whether the lease may have expired, because it could not be renewed in time or a renewal found that it no longer
     /// exists. Once true, this stays true.
     ///
     /// If renewals fail, this becomes true before the lease expires in the cluster. If another client revokes the
@@ -126,7 +126,7 @@ impl Lease {
         *self.expiry.borrow() <= Instant::now()
     }
 
-    /// Resolves when the lease [has ended](Self::is_expired). This method is cancel-safe.
+    /// Resolves when the lease [has expired](Self::is_expired). This method is cancel-safe.
     pub async fn expired(&self) {
         let mut expiry = self.expiry.clone();
         while !self.is_expired() {
@@ -138,7 +138,7 @@ impl Lease {
         }
     }
 
-    /// Revokes the lease and deletes its keys. It is not an error if the lease has already ended. If this fails or is
+    /// Revokes the lease and deletes its keys. It is not an error if the lease no longer exists. If this fails or is
     /// cancelled after it has started, a background task keeps retrying for up to the lease's TTL.
     ///
     /// # Errors
@@ -214,16 +214,16 @@ async fn keep_alive(client: Client, id: i64, mut ttl: i64, expiry: watch::Sender
             loop {
                 let sent_at = Instant::now();
                 match client.renew_on(&mut stream, id, ttl).await {
-                    Ok(renewed) => return (sent_at, renewed.ttl),
+                    Ok(response) => return (sent_at, response.ttl),
                     Err(_) => backoff.wait().await,
                 }
             }
         };
         match timeout_at(deadline, renewal).await {
             // If this process was paused, the response may arrive after the deadline.
-            Ok((sent_at, renewed)) if renewed > 0 && Instant::now() < deadline => {
-                ttl = renewed;
-                interval = Lease::interval(renewed);
+            Ok((sent_at, renewed_ttl)) if renewed_ttl > 0 && Instant::now() < deadline => {
+                ttl = renewed_ttl;
+                interval = Lease::interval(renewed_ttl);
                 expiry.send_replace(sent_at + time_to_live(ttl));
             }
             _ => {

@@ -125,8 +125,13 @@ impl Members {
         if connector.is_none() && (config.prefers_tls() || urls.iter().any(PeerUrl::is_https)) {
             *connector = Some(Arc::new(config.tls_connector("h2")?));
         }
-        let plain = TcpConnector::default();
-        let connection = dial_first(connector.as_deref().unwrap_or(&plain), &urls, config).await?;
+        let tcp_connector = TcpConnector::default();
+        let connection = dial_first(
+            connector.as_deref().unwrap_or(&tcp_connector),
+            &urls,
+            config,
+        )
+        .await?;
         Ok(self
             .state
             .lock()

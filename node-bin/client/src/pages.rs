@@ -10,7 +10,7 @@ use kvstore_pb::{
 use crate::{Client, Result, Watch, range};
 
 /// Page size that [`Client::list_and_watch`] uses, in keys.
-const PAGE_KEYS: u32 = 1000;
+const PAGE_SIZE: u32 = 1000;
 
 /// A paginated list of the keys with a prefix, as of the revision of the first page. Created by [`Client::pages`].
 #[derive(Debug)]
@@ -50,10 +50,10 @@ impl Client {
     /// Same as [`Pages::next`] and [`watch_prefix`](Self::watch_prefix).
     pub async fn list_and_watch(&self, prefix: impl AsRef<[u8]>) -> Result<(Vec<KeyValue>, Watch)> {
         let (key, range_end) = range::prefix(prefix.as_ref());
-        let mut pages = self.pages(prefix, PAGE_KEYS);
-        let mut all = Vec::new();
+        let mut pages = self.pages(prefix, PAGE_SIZE);
+        let mut kvs = Vec::new();
         while let Some(page) = pages.next().await? {
-            all.extend(page);
+            kvs.extend(page);
         }
         let request = WatchCreateRequest {
             key,
@@ -62,7 +62,7 @@ impl Client {
             progress_notify: true,
             ..Default::default()
         };
-        Ok((all, Watch::start(self, request).await?))
+        Ok((kvs, Watch::start(self, request).await?))
     }
 }
 

@@ -49,8 +49,8 @@ impl Rpc {
             responses: Responses {
                 head: Some(response),
                 body: None,
-                first: None,
-                received: BytesMut::new(),
+                read_ahead: None,
+                buffer: BytesMut::new(),
                 bytes_max: config.response_bytes_max,
                 slot,
                 namespace: None,
@@ -109,9 +109,9 @@ pub struct Responses {
     /// `None` before the headers, and once the stream has ended.
     body: Option<RecvStream>,
     /// The first bytes of the body, if [`wait_for_body`](Self::wait_for_body) has read them ahead.
-    first: Option<Bytes>,
+    read_ahead: Option<Bytes>,
     /// The part of the next message that has been received so far, including its prefix.
-    received: BytesMut,
+    buffer: BytesMut,
     bytes_max: usize,
     pub(crate) slot: StreamSlot,
     /// The namespace to apply, and the RPC's method path.
@@ -140,8 +140,8 @@ impl Responses {
                 };
             }
             match self.next_bytes().await? {
-                Some(bytes) => self.received.extend_from_slice(&bytes),
-                None if self.received.is_empty() => return Ok(None),
+                Some(bytes) => self.buffer.extend_from_slice(&bytes),
+                None if self.buffer.is_empty() => return Ok(None),
                 None => return Err(Error::malformed("it ends within a message")),
             }
         }
@@ -153,8 +153,8 @@ impl Responses {
     /// # Errors
     /// Same as [`next`](Self::next).
     pub async fn next_bytes(&mut self) -> Result<Option<Bytes>> {
-        if let Some(first) = self.first.take() {
-            return Ok(Some(first));
+        if let Some(chunk) = self.read_ahead.take() {
+            return Ok(Some(chunk));
         }
         self.headers().await?;
         let Some(body) = &mut self.body else {
@@ -173,8 +173,8 @@ impl Responses {
         self.body = None;
         let trailers = trailers.map_err(|error| self.slot.connection.broken_error(&error))?;
         let outcome = trailers.as_ref().and_then(outcome);
-        let missing = || Err(Error::Broken("the response has no status".into()));
-        outcome.unwrap_or_else(missing).map(|()| None)
+        let missing_status = || Err(Error::Broken("the response has no status".into()));
+        outcome.unwrap_or_else(missing_status).map(|()| None)
     }
 
     /// Waits for the response headers. This method is cancel-safe.
@@ -198,13 +198,13 @@ impl Responses {
     /// accepted, because over TLS, etcd sends the headers first and the rejection afterwards. This method is
     /// cancel-safe.
     pub(crate) async fn wait_for_body(&mut self) -> Result<()> {
-        self.first = self.next_bytes().await?;
+        self.read_ahead = self.next_bytes().await?;
         Ok(())
     }
 
     /// Takes the first message if it is complete.
     fn take_message(&mut self) -> Result<Option<Bytes>> {
-        let Some((&[is_compressed, a, b, c, d], rest)) = self.received.split_first_chunk() else {
+        let Some((&[is_compressed, a, b, c, d], rest)) = self.buffer.split_first_chunk() else {
             return Ok(None);
         };
         let length = u32::from_be_bytes([a, b, c, d]) as usize;
@@ -216,11 +216,11 @@ impl Responses {
             return Err(too_large("grpc: received", length, max));
         }
         if rest.len() < length {
-            self.received.reserve(length - rest.len());
+            self.buffer.reserve(length - rest.len());
             return Ok(None);
         }
-        self.received.advance(PREFIX_BYTES);
-        Ok(Some(self.received.split_to(length).freeze()))
+        self.buffer.advance(PREFIX_BYTES);
+        Ok(Some(self.buffer.split_to(length).freeze()))
     }
 }
 

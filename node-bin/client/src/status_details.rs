@@ -13,8 +13,8 @@ tokio::task_local! {
 
 /// Runs an RPC, and also returns the encoded `google.rpc.Status` of its last failure, if the server sent one.
 pub async fn capture<T>(rpc: impl Future<Output = T>) -> (T, Option<Bytes>) {
-    let capturing = async { (rpc.await, DETAILS.with(Cell::take)) };
-    DETAILS.scope(Cell::default(), capturing).await
+    let rpc_with_details = async { (rpc.await, DETAILS.with(Cell::take)) };
+    DETAILS.scope(Cell::default(), rpc_with_details).await
 }
 
 /// Records the details in the trailers of a failed RPC. Does nothing outside [`capture`].

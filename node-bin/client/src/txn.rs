@@ -32,7 +32,7 @@ use crate::{
 pub struct Txn {
     client: Client,
     request: TxnRequest,
-    is_after_otherwise: bool,
+    in_else_branch: bool,
 }
 
 /// The result of a [`Txn`].
@@ -54,7 +54,7 @@ impl Client {
         Txn {
             client: self.clone(),
             request: TxnRequest::default(),
-            is_after_otherwise: false,
+            in_else_branch: false,
         }
     }
 }
@@ -94,7 +94,7 @@ impl Txn {
         self.push_operation(operations::put(&to_bytes(key), 0, to_bytes(value)))
     }
 
-    /// Sets a key that is deleted when the lease ends.
+    /// Sets a key that is deleted when the lease expires or is revoked.
     pub fn put_with_lease(
         self,
         key: impl AsRef<[u8]>,
@@ -111,7 +111,7 @@ impl Txn {
 
     /// Switches to the else branch: operations added after this run only if a condition fails.
     pub fn otherwise(mut self) -> Txn {
-        self.is_after_otherwise = true;
+        self.in_else_branch = true;
         self
     }
 
@@ -139,7 +139,7 @@ impl Txn {
     }
 
     fn push_operation(mut self, operation: RequestOp) -> Txn {
-        match self.is_after_otherwise {
+        match self.in_else_branch {
             false => self.request.success.push(operation),
             true => self.request.failure.push(operation),
         }

@@ -52,10 +52,10 @@ pub struct Watch {
     request: WatchCreateRequest,
     /// The attempt to open a stream, if one is in progress. It runs as a separate task because it holds the client's
     /// locks, and would otherwise block other requests if the caller stopped polling the watch.
-    opening: Option<AbortOnDropHandle<Result<(OpenWatch, WatchResponse)>>>,
+    open_task: Option<AbortOnDropHandle<Result<(OpenWatch, WatchResponse)>>>,
     stream: Option<OpenWatch>,
     /// The member's response to the most recent create request, or its `canceled` response.
-    created: WatchResponse,
+    create_response: WatchResponse,
     /// Whether `next` has yet to return the `canceled` response before it starts failing.
     returns_canceled: bool,
     /// Whether the `Stream` has ended.
@@ -122,9 +122,9 @@ impl Watch {
         Watch {
             client,
             request,
-            opening: None,
+            open_task: None,
             stream: None,
-            created: WatchResponse::default(),
+            create_response: WatchResponse::default(),
             returns_canceled: false,
             has_failed: false,
             backoff: None,
@@ -156,7 +156,7 @@ impl Watch {
     /// Fails if no member responds within the client's timeout.
     pub async fn created(&mut self) -> Result<&WatchResponse> {
         poll_fn(|cx| self.poll_created(cx)).await?;
-        Ok(&self.created)
+        Ok(&self.create_response)
     }
 
     /// Returns the next batch of events or a progress notification. This method is cancel-safe.
@@ -188,7 +188,7 @@ impl Watch {
     /// Closes the stream to the member, releasing any buffered responses. The watch resumes where it left off when it
     /// is next polled.
     pub fn pause(&mut self) {
-        self.opening = None;
+        self.open_task = None;
         self.stream = None;
     }
 
@@ -199,7 +199,7 @@ impl Watch {
         if let Some(divergence) = &self.divergence {
             return Poll::Ready(Err(Error::Diverged(divergence.clone())));
         }
-        let opening = self.opening.get_or_insert_with(|| {
+        let open_task = self.open_task.get_or_insert_with(|| {
             let delay = self.backoff.as_mut().map(Backoff::next_delay);
             self.backoff.get_or_insert_with(Backoff::new);
             let client = self.client.clone();
@@ -216,18 +216,18 @@ impl Watch {
                 Ok((stream, created))
             }))
         });
-        let opened = ready!(opening.poll_unpin(cx));
-        self.opening = None;
-        if let Ok(Err(Error::Diverged(divergence))) = &opened {
+        let open_result = ready!(open_task.poll_unpin(cx));
+        self.open_task = None;
+        if let Ok(Err(Error::Diverged(divergence))) = &open_result {
             self.divergence = Some(divergence.clone());
         }
-        let (stream, created) = opened.map_err(|error| Error::Broken(error.to_string()))??;
+        let (stream, created) = open_result.map_err(|error| Error::Broken(error.to_string()))??;
         if self.request.start_revision == 0 && !created.canceled {
             self.request.start_revision = revision(&created) + 1;
         }
         self.observe_header(created.header);
         self.stream = Some(stream);
-        self.created = created;
+        self.create_response = created;
         Poll::Ready(Ok(()))
     }
 
@@ -235,14 +235,14 @@ impl Watch {
     fn poll_response(&mut self, cx: &mut Context<'_>) -> Poll<Result<WatchResponse>> {
         loop {
             ready!(self.poll_created(cx))?;
-            if self.created.canceled {
-                return Poll::Ready(Ok(self.created.clone()));
+            if self.create_response.canceled {
+                return Poll::Ready(Ok(self.create_response.clone()));
             }
             let Some(stream) = &mut self.stream else {
                 continue;
             };
             // It is safe to recreate this future on each poll. It holds no state, and the waker stays registered with
-            // h2 and with the `cut_off` task.
+            // h2 and with the `partition_check` task.
             let next = pin!(stream.next()).poll(cx);
             let Poll::Ready(next) = next else {
                 if self.resumes_like_etcd || stream.abandoned.poll_unpin(cx).is_pending() {
@@ -273,19 +273,19 @@ impl Watch {
     /// Records a revision that the cluster is known to have reached.
     pub(crate) fn observe_header(&mut self, header: Option<ResponseHeader>) {
         // etcd's gRPC proxy synthesizes headers that have no cluster ID and may carry a future revision.
-        let real = header.filter(|header| header.cluster_id != 0);
-        let headers = self.latest_header.into_iter().chain(real);
+        let member_header = header.filter(|header| header.cluster_id != 0);
+        let headers = self.latest_header.into_iter().chain(member_header);
         self.latest_header = headers.max_by_key(|header| header.revision);
     }
 
     fn record_response(&mut self, response: &WatchResponse) {
         self.observe_header(response.header);
         if response.canceled {
-            self.created = response.clone();
+            self.create_response = response.clone();
             return;
         }
-        let last = response.events.last().and_then(|event| event.kv.as_ref());
-        let last_revision = last.map_or(revision(response), |last| last.mod_revision);
+        let last_kv = response.events.last().and_then(|event| event.kv.as_ref());
+        let last_revision = last_kv.map_or(revision(response), |last| last.mod_revision);
         let next = &mut self.request.start_revision;
         *next = (last_revision + 1).max(*next);
     }

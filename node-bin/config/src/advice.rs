@@ -13,7 +13,7 @@ use super::{
 };
 
 /// Flags that etcd has removed, each with advice on what to do instead.
-const REMOVED: [(&str, &str); 9] = [
+const REMOVED_FLAGS: [(&str, &str); 9] = [
     ("ca-file", "use --trusted-ca-file"),
     ("peer-ca-file", "use --peer-trusted-ca-file"),
     ("addr", "use --advertise-client-urls"),
@@ -141,7 +141,7 @@ fn with_port(flag: &Flag, url: &str) -> String {
 
 /// Suggests a replacement for an unknown flag. Empty if there is no suggestion.
 pub(crate) fn suggest_flag(name: &str) -> String {
-    if let Some((_, advice)) = REMOVED.iter().find(|(removed, _)| *removed == name) {
+    if let Some((_, advice)) = REMOVED_FLAGS.iter().find(|(removed, _)| *removed == name) {
         return format!("; {advice}");
     }
     if name.contains(|c: char| c.is_whitespace() && !c.is_ascii()) {
@@ -149,8 +149,9 @@ pub(crate) fn suggest_flag(name: &str) -> String {
             .into();
     }
     let normalized = name.to_ascii_lowercase().replace('_', "-");
-    let known = flags().filter(|flag| !matches!(flag.effect, Effect::Alias(_) | Effect::Gate(_)));
-    let scored = known.map(|flag| (strsim::jaro_winkler(&normalized, flag.name), flag.name));
+    let known_flags =
+        flags().filter(|flag| !matches!(flag.effect, Effect::Alias(_) | Effect::Gate(_)));
+    let scored = known_flags.map(|flag| (strsim::jaro_winkler(&normalized, flag.name), flag.name));
     let best = scored.max_by(|a, b| a.0.total_cmp(&b.0));
     match best.filter(|(similarity, _)| *similarity >= MIN_SIMILARITY) {
         Some((_, name)) => format!("; did you mean --{name}?"),
@@ -181,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_right_value_is_suggested() {
+    fn a_corrected_value_is_suggested_for_invalid_input() {
         for (flag, text, suggestion) in [
             ("quota-backend-bytes", "8GB", "8589934592"),
             ("quota-backend-bytes", "8,589,934,592", "8589934592"),

@@ -107,7 +107,7 @@ impl InitialCluster {
             .members
             .get(name)
             .ok_or_else(|| ClusterError::LocalMissing(name.into()))?;
-        advertised_is_listed(name, listed, advertised, resolver)?;
+        verify_advertised_urls(name, listed, advertised, resolver)?;
         self.verify_unique()?;
         if self.members.is_empty() {
             Err(ClusterError::Empty)
@@ -236,7 +236,7 @@ impl std::fmt::Display for InitialCluster {
     }
 }
 
-fn advertised_is_listed(
+fn verify_advertised_urls(
     name: &str,
     listed: &[Url],
     advertised: &[Url],
@@ -426,11 +426,14 @@ mod tests {
             error,
             "error validating peerURLs [{id:9 peerURLs:[http://10.0.0.1:2]}]: member count is unequal"
         );
-        let other = [
+        let mismatched_members = [
             existing[0].clone(),
             (MemberId(3), vec!["http://b:7".to_string()]),
         ];
-        let error = cluster.join(&other, &FakeResolver).unwrap_err().to_string();
+        let error = cluster
+            .join(&mismatched_members, &FakeResolver)
+            .unwrap_err()
+            .to_string();
         assert!(
             error.contains("no match found for existing member (3, [http://b:7])"),
             "{error}"

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_take_either_form() {
+    fn flags_accept_one_or_two_dashes_and_an_optional_equals_sign() {
         for args in [
             "-name x",
             "--name x",

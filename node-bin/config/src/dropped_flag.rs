@@ -158,17 +158,26 @@ mod tests {
     fn the_advice_avoids_an_env_conflict_and_a_missing_wal() {
         let root = root_with_old_data();
         let old_dir_env = [("ETCD_DATA_DIR", "@/old")];
-        let data = check_error(&root, "--data-dir=@/a/etcd", &old_dir_env).unwrap();
-        assert!(data.ends_with("set ETCD_DATA_DIR=@/a/etcd"), "{data}");
-        let shared =
+        let data_dir_error = check_error(&root, "--data-dir=@/a/etcd", &old_dir_env).unwrap();
+        assert!(
+            data_dir_error.ends_with("set ETCD_DATA_DIR=@/a/etcd"),
+            "{data_dir_error}"
+        );
+        let shared_wal_error =
             check_error(&root, "--data-dir=@/a/etcd --wal-dir=@/wal", &old_dir_env).unwrap();
-        assert!(shared.contains("first move the stray `member`"), "{shared}");
-        let wal = check_error(&root, "--wal-dir=@/a/etcd", &old_dir_env).unwrap();
-        assert!(wal.contains("first move the WAL files"), "{wal}");
+        assert!(
+            shared_wal_error.contains("first move the stray `member`"),
+            "{shared_wal_error}"
+        );
+        let wal_dir_error = check_error(&root, "--wal-dir=@/a/etcd", &old_dir_env).unwrap();
+        assert!(
+            wal_dir_error.contains("first move the WAL files"),
+            "{wal_dir_error}"
+        );
     }
 
     #[test]
-    fn other_command_lines_pass() {
+    fn command_lines_that_do_not_move_data_are_accepted() {
         let root = root_with_old_data();
         symlink("old", root.path().join("etcd")).unwrap();
         let old_dir_env = &[("ETCD_DATA_DIR", "@/old")][..];

@@ -20,7 +20,7 @@ impl Config {
     pub fn logged(&self, is_initialized: bool) -> Map<String, Value> {
         let settings = &self.explicit_settings;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let initial = InitialCluster::parse(&self.initial_cluster).unwrap_or_default();
+        let initial_cluster = InitialCluster::parse(&self.initial_cluster).unwrap_or_default();
         let retention = duration::format(match self.auto_compaction {
             AutoCompaction::Off => Duration::ZERO,
             AutoCompaction::Periodic(period) => period,
@@ -35,7 +35,7 @@ impl Config {
             ClusterState::New => "new",
             ClusterState::Existing => "existing",
         };
-        let stage = match settings.text("v2-deprecation") {
+        let v2_deprecation = match settings.text("v2-deprecation") {
             "write-only-skip-check" => "write-only-skip-check",
             _ => "write-only",
         };
@@ -69,10 +69,10 @@ impl Config {
             "auto-compaction-retention": retention,
             "auto-compaction-interval": retention,
             "initial-cluster-state": state,
-            "initial-cluster": initial.to_string(),
+            "initial-cluster": initial_cluster.to_string(),
             "initial-cluster-token": self.initial_cluster_token,
             "discovery-endpoints": settings.get::<Vec<String>>("discovery-endpoints").join(","),
-            "v2-deprecation": stage,
+            "v2-deprecation": v2_deprecation,
         });
         if is_initialized {
             // An initialized member reads its membership from the WAL, so it does not use these flags.

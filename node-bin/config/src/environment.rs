@@ -22,7 +22,7 @@ pub(crate) fn apply(
     variables: &[(String, String)],
 ) -> Result<Vec<Note>, LoadError> {
     let mut notes = Vec::new();
-    let mut invalid = None;
+    let mut first_error = None;
     let find = |name: &str| variables.iter().find(|(variable, _)| variable == name);
     if let Some((_, value)) = find(RESERVED_VARIABLE).filter(|(_, value)| !value.is_empty()) {
         notes.push(Note::VariableReserved {
@@ -55,11 +55,11 @@ pub(crate) fn apply(
             }
             Err(reason) => {
                 let reason = advice::explain(flag, text, &reason);
-                invalid.get_or_insert(format!("invalid value {text:?} for {name}: {reason}"));
+                first_error.get_or_insert(format!("invalid value {text:?} for {name}: {reason}"));
             }
         }
     }
-    if let Some(message) = invalid {
+    if let Some(message) = first_error {
         return Err(LoadError::Invalid(message));
     }
     for (name, value) in variables {

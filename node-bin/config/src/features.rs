@@ -106,12 +106,12 @@ impl FeatureGates {
 
     /// Returns the configured value. `AllAlpha` and `AllBeta` apply to gates that are not set explicitly.
     fn value(&self, gate: &Gate) -> Option<bool> {
-        let all = if gate.stage == ALPHA {
+        let group_gate = if gate.stage == ALPHA {
             ALL_ALPHA.name
         } else {
             ALL_BETA.name
         };
-        self.0.get(gate.name).or(self.0.get(all)).copied()
+        self.0.get(gate.name).or(self.0.get(group_gate)).copied()
     }
 
     /// Whether a feature is actually enabled. A gate that has no effect always reports its default.
@@ -142,10 +142,10 @@ pub(crate) fn find(name: &str) -> Option<&'static Gate> {
 /// Formats the gates set explicitly or through `AllAlpha` or `AllBeta`, for the startup log line.
 impl fmt::Display for FeatureGates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let set = GATES
+        let pairs = GATES
             .iter()
             .filter_map(|gate| Some(format!("{}={}", gate.name, self.value(gate)?)));
-        f.write_str(&set.collect::<Vec<_>>().join(","))
+        f.write_str(&pairs.collect::<Vec<_>>().join(","))
     }
 }
 
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "this tests the lookup by name")]
-    fn all_alpha_sets_the_gates_that_are_not_given() {
+    fn all_alpha_enables_gates_that_are_not_set_explicitly() {
         let gates = FeatureGates::parse("AllAlpha=true, LeaseCheckpoint=false").unwrap();
         assert!(gates.enabled("CompactHashCheck"));
         assert!(!gates.enabled("LeaseCheckpoint"));

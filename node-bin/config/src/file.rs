@@ -52,10 +52,10 @@ const SECTIONS: [(&str, &str); 4] = [
 
 /// Settings specific to node-bin whose values YAML may not parse as strings: `off` is a boolean, and an ID may look
 /// like a number.
-const UNQUOTED: [&str; 2] = ["auto-compaction-at-quota", "self-heal-cluster-id"];
+const UNQUOTED_SETTINGS: [&str; 2] = ["auto-compaction-at-quota", "self-heal-cluster-id"];
 
 /// Keys that differ from their flag names.
-const RENAMED: [(&str, &str); 7] = [
+const RENAMED_KEYS: [(&str, &str); 7] = [
     ("allowed-cn", "cert-allowed-cn"),
     ("allowed-hostname", "cert-allowed-hostname"),
     ("allowed-hostnames", "cert-allowed-hostname"),
@@ -247,7 +247,8 @@ impl<'a> Reader<'a> {
         let name = flag.name;
         let unquoted = self.document.unquoted.get(key);
         let is_text = |text: &&String| {
-            UNQUOTED.contains(&name) || (flag.kind == Kind::Text && is_plain_number(text, json))
+            UNQUOTED_SETTINGS.contains(&name)
+                || (flag.kind == Kind::Text && is_plain_number(text, json))
         };
         let value = match unquoted.filter(is_text) {
             Some(text) => convert(flag, &text.as_str().into()),
@@ -290,7 +291,7 @@ fn is_well_placed(flag: &Flag, path: &str) -> bool {
 }
 
 fn canonical_key(key: &str) -> &str {
-    RENAMED
+    RENAMED_KEYS
         .iter()
         .find(|(from, _)| *from == key)
         .map_or(key, |(_, to)| to)

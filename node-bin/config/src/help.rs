@@ -72,7 +72,7 @@ pub fn groups() -> impl Iterator<Item = (&'static str, Vec<&'static Flag>)> {
     let headings = sections.clone().map(|(heading, _)| *heading);
     let groups = headings
         .chain([DEPRECATED, IGNORED, UNSUPPORTED])
-        .map(move |wanted| {
+        .map(move |group_heading| {
             let flags = sections.clone().flat_map(|(section, flags)| {
                 let heading = |flag: &Flag| match flag.effect {
                     Effect::Used => section,
@@ -80,17 +80,19 @@ pub fn groups() -> impl Iterator<Item = (&'static str, Vec<&'static Flag>)> {
                     Effect::Ignored(_) => IGNORED,
                     Effect::Refused(_) => UNSUPPORTED,
                 };
-                flags.iter().filter(move |flag| heading(flag) == wanted)
+                flags
+                    .iter()
+                    .filter(move |flag| heading(flag) == group_heading)
             });
-            (wanted, flags.collect::<Vec<_>>())
+            (group_heading, flags.collect::<Vec<_>>())
         });
     groups.filter(|(_, flags)| !flags.is_empty())
 }
 
 /// Returns the documented flags that have an effect, excluding deprecated aliases.
 pub fn used_flags() -> impl Iterator<Item = &'static Flag> {
-    let shown = groups().flat_map(|(_, flags)| flags);
-    shown.filter(|flag| flag.effect == Effect::Used)
+    let visible_flags = groups().flat_map(|(_, flags)| flags);
+    visible_flags.filter(|flag| flag.effect == Effect::Used)
 }
 
 /// Formats a flag's default as in etcd's help, with a leading space. Empty if there is no default.
@@ -135,15 +137,15 @@ pub fn argument(flag: &'static Flag) -> Arg {
 }
 
 /// The output of `--version`. Scripts parse the first line, and expect the other three lines that etcd prints.
-/// `announced` is the version that a server with the same flags would report, or empty for the default.
-pub(super) fn version(announced: &str) -> String {
-    let announced = announced.parse().unwrap_or(version::ANNOUNCED);
+/// `announced_version` is the version that a server with the same flags would report, or empty for the default.
+pub(super) fn version(announced_version: &str) -> String {
+    let announced_version = announced_version.parse().unwrap_or(version::ANNOUNCED);
     let sha = version::build_with_commit();
     let rustc = version::COMPILER;
     let os = std::env::consts::OS;
     let arch = version::go_arch();
     format!(
-        "etcd Version: {announced}\nGit SHA: {sha}\nGo Version: none (Rust {rustc})\nGo OS/Arch: {os}/{arch}\n"
+        "etcd Version: {announced_version}\nGit SHA: {sha}\nGo Version: none (Rust {rustc})\nGo OS/Arch: {os}/{arch}\n"
     )
 }
 
@@ -172,11 +174,11 @@ mod tests {
     fn the_help_shows_all_but_the_hidden_flags() {
         let text = help();
         for flag in flags() {
-            let shown = text.contains(&format!("  --{} ", flag.name))
+            let is_shown = text.contains(&format!("  --{} ", flag.name))
                 || text.contains(&format!("  --{}\n", flag.name));
             let (_, hidden) = SECTIONS.last().unwrap();
             let is_hidden = hidden.iter().any(|hidden| hidden.name == flag.name);
-            assert_eq!(shown, !is_hidden, "{}", flag.name);
+            assert_eq!(is_shown, !is_hidden, "{}", flag.name);
         }
         assert!(text.contains("\n\nMember:\n  --name 'default'\n"));
     }

@@ -36,8 +36,8 @@ pub fn load(
     if settings.get("version") {
         // An invalid variable is fatal only when starting a server.
         let _ = environment::apply(&mut settings, variables);
-        let announced = settings.text("announced-server-version");
-        return Ok(Outcome::Print(help::version(announced)));
+        let announced_version = settings.text("announced-server-version");
+        return Ok(Outcome::Print(help::version(announced_version)));
     }
     let variable = variables
         .iter()
@@ -89,13 +89,17 @@ pub fn load(
 }
 
 /// Reports the flags and variables that are ignored because a configuration file is used.
-fn replaced_by_file(line: &Settings, variables: &[(String, String)]) -> impl Iterator<Item = Note> {
+fn replaced_by_file(
+    command_line_settings: &Settings,
+    variables: &[(String, String)],
+) -> impl Iterator<Item = Note> {
     let is_set = |variable: String| {
         (variables.iter()).any(|(name, text)| *name == variable && !text.is_empty())
     };
     let settings = flags().filter(|flag| !["config-file", "version"].contains(&flag.name));
-    let overridden =
-        settings.filter(move |flag| line.is_specified(flag.name) || is_set(flag.env_var()));
+    let overridden = settings.filter(move |flag| {
+        command_line_settings.is_specified(flag.name) || is_set(flag.env_var())
+    });
     overridden.map(|flag| Note::Ignored {
         name: flag.name,
         reason: "flags and environment variables are ignored when --config-file is set",

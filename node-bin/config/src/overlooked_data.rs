@@ -36,7 +36,7 @@ fn find_in(working_dir: &Path, config: &Config) -> Vec<PathBuf> {
         .filter_map(|member| Some(default_dir(member.split_once('=')?.0.trim())))
         .collect();
     let entries = fs::read_dir(working_dir).into_iter().flatten().flatten();
-    let mut found: Vec<PathBuf> = entries
+    let mut data_dirs: Vec<PathBuf> = entries
         .take(ENTRIES_MAX)
         .filter(|entry| may_hold_data(&entry.file_name().to_string_lossy()))
         .map(|entry| entry.path())
@@ -44,8 +44,8 @@ fn find_in(working_dir: &Path, config: &Config) -> Vec<PathBuf> {
         .filter(|dir| *dir != data_dir && !peer_dirs.contains(dir))
         .filter(|dir| dir.join("member/snap/db").is_file() || dir.join("member/wal").is_dir())
         .collect();
-    found.sort();
-    found
+    data_dirs.sort();
+    data_dirs
 }
 
 /// Unrelated directories are not entered, because one of them could be a network mount that hangs.
@@ -64,13 +64,13 @@ mod tests {
             fs::create_dir_all(root.path().join(dir).join("member/wal")).unwrap();
         }
         fs::create_dir(root.path().join("empty.etcd")).unwrap();
-        let found = |flag: &str| {
+        let find_with_flag = |flag: &str| {
             let cluster = "--initial-cluster=n1=http://localhost:2380,n2=http://localhost:22380";
             let config = Config::from_flags(&["--name=n1", cluster, flag]).unwrap();
             find_in(root.path(), &config)
         };
         let expected = ["", "data", "default.etcd"].map(|dir| root.path().join(dir));
-        assert_eq!(found("--data-dir="), expected);
-        assert!(found("--data-dir=n1.etcd").is_empty());
+        assert_eq!(find_with_flag("--data-dir="), expected);
+        assert!(find_with_flag("--data-dir=n1.etcd").is_empty());
     }
 }

@@ -66,22 +66,26 @@ impl Resolver for SystemResolver {
 /// The error describes the difference. May block (etcd: pkg/netutil, `URLStringsEqual`).
 pub fn same_urls(a: &[String], b: &[String], resolver: &impl Resolver) -> Result<(), String> {
     if a.len() != b.len() {
-        let list = |urls: &[String]| {
+        let format_list = |urls: &[String]| {
             let urls = urls.iter().map(|url| format!("{url:?}"));
             urls.collect::<Vec<_>>().join(" ")
         };
-        return Err(format!("len([{}]) != len([{}])", list(a), list(b)));
+        return Err(format!(
+            "len([{}]) != len([{}])",
+            format_list(a),
+            format_list(b)
+        ));
     }
     let sorted = |urls: &[String]| urls.iter().cloned().collect::<BTreeSet<_>>();
     if sorted(a) == sorted(b) {
         return Ok(());
     }
-    let resolved = |urls: &[String]| {
+    let resolve_all = |urls: &[String]| {
         let addresses = urls.iter().map(|url| resolve_url(url, resolver));
         addresses.collect::<Result<Vec<_>, _>>()
     };
-    let a = resolved(a)?;
-    let mut b = resolved(b)?;
+    let a = resolve_all(a)?;
+    let mut b = resolve_all(b)?;
     for (url, addresses) in &a {
         let Some(index) = b
             .iter()

@@ -356,7 +356,7 @@ mod tests {
     use super::*;
     use crate::command_line;
 
-    fn resolved(args: &[impl ToString]) -> Result<(Settings, Vec<Note>), LoadError> {
+    fn parse_and_resolve(args: &[impl ToString]) -> Result<(Settings, Vec<Note>), LoadError> {
         let args: Vec<String> = args.iter().map(|arg| arg.to_string()).collect();
         let mut settings = command_line::parse(&args)?.settings;
         let notes = settings.resolve()?;
@@ -384,7 +384,7 @@ mod tests {
 
     #[test]
     fn old_names_set_the_new_flags() {
-        let (settings, notes) = resolved(&[
+        let (settings, notes) = parse_and_resolve(&[
             "--experimental-watch-progress-notify-interval=5s",
             "--experimental-initial-corrupt-check",
         ])
@@ -401,7 +401,7 @@ mod tests {
     #[test]
     fn flags_that_a_later_release_removes_are_reported() {
         let count = |arg: &str| {
-            let (_, notes) = resolved(&[arg]).unwrap();
+            let (_, notes) = parse_and_resolve(&[arg]).unwrap();
             notes
                 .iter()
                 .filter(|note| matches!(note, Note::Leaving(_)))
@@ -414,7 +414,7 @@ mod tests {
 
     #[test]
     fn old_and_new_names_together_are_rejected() {
-        let error_message = |args: &[&str]| resolved(args).unwrap_err().to_string();
+        let error_message = |args: &[&str]| parse_and_resolve(args).unwrap_err().to_string();
         assert_eq!(
             error_message(&[
                 "--experimental-corrupt-check-time=1s",
@@ -436,13 +436,13 @@ mod tests {
 
     #[test]
     fn ignored_flags_are_reported_unless_set_to_their_default() {
-        let (_, notes) = resolved(&["--memory-mlock"]).unwrap();
+        let (_, notes) = parse_and_resolve(&["--memory-mlock"]).unwrap();
         assert!(
             notes
                 .iter()
                 .any(|note| matches!(note, Note::Ignored { .. }))
         );
-        let (_, notes) = resolved(&["--discovery-srv=", "--max-wals=5"]).unwrap();
+        let (_, notes) = parse_and_resolve(&["--discovery-srv=", "--max-wals=5"]).unwrap();
         assert_eq!(notes, []);
     }
 
@@ -453,7 +453,7 @@ mod tests {
             "CompactHashCheck=false",
         ];
         let (settings, _) =
-            resolved(&gates.map(|gates| format!("--feature-gates={gates}"))).unwrap();
+            parse_and_resolve(&gates.map(|gates| format!("--feature-gates={gates}"))).unwrap();
         assert!(settings.gates().in_effect(&features::INITIAL_CORRUPT_CHECK));
         assert!(!settings.gates().in_effect(&features::COMPACT_HASH_CHECK));
     }
@@ -475,7 +475,8 @@ mod tests {
 
     #[test]
     fn flags_without_effect_are_reported() {
-        let (_, notes) = resolved(&["--memory-mlock", "--socket-reuse-address", "--v"]).unwrap();
+        let (_, notes) =
+            parse_and_resolve(&["--memory-mlock", "--socket-reuse-address", "--v"]).unwrap();
         let names: Vec<_> = notes
             .iter()
             .map(|note| {

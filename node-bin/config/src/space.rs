@@ -135,9 +135,12 @@ mod tests {
     #[test]
     fn prefix_quotas_accept_units_and_spaces() {
         let expected = [("/a/".into(), 500_000_000), ("/b=1/".into(), 3 << 29)];
-        let listed = from_file("quota-prefix:\n- /a/ = 500 MB\n- ' /b=1/=1.5Gi'");
+        let from_yaml_list = from_file("quota-prefix:\n- /a/ = 500 MB\n- ' /b=1/=1.5Gi'");
         for text in ["/a/=500MB, /b=1/=1.5GiB", " /a/ = 500 mb ,/b=1/=1536Mi,"] {
-            for config in configs("quota-prefix", text).iter().chain([&listed]) {
+            for config in configs("quota-prefix", text)
+                .iter()
+                .chain([&from_yaml_list])
+            {
                 assert_eq!(config.as_ref().unwrap().space.prefixes, expected, "{text}");
             }
         }

@@ -59,25 +59,25 @@ pub async fn lookup(dns: &DnsDiscovery, services: Services) -> Result<Vec<Url>, 
     let mut errors = Vec::new();
     for (scheme, service) in services {
         let name = format!("_{service}{suffix}._tcp.{}", dns.domain);
-        let found = resolver.services(&name).await;
-        let error = found.as_ref().err().map(ToString::to_string);
-        let found = found.unwrap_or_default();
-        let mut found: Vec<Url> = found
+        let lookup_result = resolver.services(&name).await;
+        let error = lookup_result.as_ref().err().map(ToString::to_string);
+        let records = lookup_result.unwrap_or_default();
+        let mut service_urls: Vec<Url> = records
             .iter()
             .filter_map(|(host, port)| format!("{scheme}://{host}:{port}").parse().ok())
             .collect();
-        found.sort();
-        found.dedup();
+        service_urls.sort();
+        service_urls.dedup();
         tracing::info!(
             service_scheme = scheme,
             service_name = format!("{service}{suffix}"),
             discovery_srv = dns.domain,
-            found_cluster = ?url::strings(&found),
+            found_cluster = ?url::strings(&service_urls),
             error,
             "get cluster for {service} SRV"
         );
         errors.extend(error.map(|error| format!("{name}: {error}")));
-        urls.extend(found);
+        urls.extend(service_urls);
     }
     if urls.is_empty() {
         return Err(SrvError::Lookup(errors.join(", ")));
@@ -89,25 +89,25 @@ pub async fn lookup(dns: &DnsDiscovery, services: Services) -> Result<Vec<Url>, 
 pub fn initial_cluster(
     name: &str,
     advertised: &[Url],
-    found: &[Url],
+    record_urls: &[Url],
     resolver: &impl Resolver,
 ) -> Result<InitialCluster, SrvError> {
     let mut reason = String::new();
     let mut addresses = |url: &Url| {
-        let found = resolver.resolve(url.address());
-        found.unwrap_or_else(|error| {
+        let result = resolver.resolve(url.address());
+        result.unwrap_or_else(|error| {
             reason += &format!("; {url}: {error}");
             BTreeSet::new()
         })
     };
     let local = advertised.iter().filter(|url| !url.is_unix());
     let local: Vec<_> = local.map(|url| (url, addresses(url))).collect();
-    let found = found.iter().map(|url| (url, addresses(url)));
-    let found: Vec<_> = found.collect();
+    let records = record_urls.iter().map(|url| (url, addresses(url)));
+    let records: Vec<_> = records.collect();
 
     let mut numbers = (0..).map(|number: u64| number.to_string());
     let mut list = Vec::new();
-    for (url, record_addresses) in &found {
+    for (url, record_addresses) in &records {
         let is_local = |(_, local_addresses): &&(&Url, BTreeSet<SocketAddr>)| {
             !local_addresses.is_disjoint(record_addresses)
         };
@@ -130,7 +130,7 @@ pub fn initial_cluster(
     if cluster.verify_join(name).is_err() {
         return Err(SrvError::LocalMissing {
             name: name.to_owned(),
-            found: found
+            found: records
                 .iter()
                 .map(|(url, _)| url.to_string())
                 .collect::<Vec<_>>()
@@ -163,9 +163,14 @@ mod tests {
         }
     }
 
-    fn discover(advertised: &str, found: &str) -> Result<String, String> {
-        let parsed = |text| Url::parse_list(text).unwrap();
-        let cluster = initial_cluster("0", &parsed(advertised), &parsed(found), &FakeResolver);
+    fn discover(advertised: &str, record_urls: &str) -> Result<String, String> {
+        let parse_urls = |text| Url::parse_list(text).unwrap();
+        let cluster = initial_cluster(
+            "0",
+            &parse_urls(advertised),
+            &parse_urls(record_urls),
+            &FakeResolver,
+        );
         cluster
             .map(|cluster| cluster.to_string())
             .map_err(|error| error.to_string())
@@ -173,10 +178,10 @@ mod tests {
 
     #[test]
     fn the_record_with_a_local_address_gets_the_local_member_name() {
-        let found = "http://a1:1,http://a2:1,https://a3:1,http://a1:2";
+        let record_urls = "http://a1:1,http://a2:1,https://a3:1,http://a1:2";
         for advertised in ["http://name:1", "http://10.0.0.1:1"] {
             assert_eq!(
-                discover(advertised, found).unwrap(),
+                discover(advertised, record_urls).unwrap(),
                 "0=http://a1:1,1=http://a1:2,2=http://a2:1,3=https://a3:1"
             );
         }
@@ -184,7 +189,7 @@ mod tests {
 
     #[test]
     fn the_error_explains_why_the_local_member_was_not_found() {
-        for (advertised, found, reason) in [
+        for (advertised, record_urls, reason) in [
             (
                 "http://name:1",
                 "http://a2:1",
@@ -201,7 +206,7 @@ mod tests {
                 "has scheme mismatch with expected peer http://name:1",
             ),
         ] {
-            let error = discover(advertised, found).unwrap_err();
+            let error = discover(advertised, record_urls).unwrap_err();
             assert!(error.contains(reason), "{error}");
         }
     }

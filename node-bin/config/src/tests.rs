@@ -313,7 +313,7 @@ fn version_and_help_are_printed() {
 #[test]
 fn the_printed_version_is_the_announced_one() {
     let variable = ("ETCD_ANNOUNCED_SERVER_VERSION", "3.7.3");
-    let printed = |command_line, variables: &[_]| {
+    let version_line = |command_line, variables: &[_]| {
         let outcome = load_args(command_line, variables, &mut Vec::new());
         let Ok(Outcome::Print(text)) = outcome else {
             panic!("{outcome:?}")
@@ -321,12 +321,15 @@ fn the_printed_version_is_the_announced_one() {
         text.lines().next().unwrap().to_owned()
     };
     assert_eq!(
-        printed("--version", &[]),
+        version_line("--version", &[]),
         format!("etcd Version: {}", version::ANNOUNCED)
     );
-    assert_eq!(printed("--version", &[variable]), "etcd Version: 3.7.3");
+    assert_eq!(
+        version_line("--version", &[variable]),
+        "etcd Version: 3.7.3"
+    );
     let flag = "--announced-server-version=3.5.35 --version";
-    assert_eq!(printed(flag, &[variable]), "etcd Version: 3.5.35");
+    assert_eq!(version_line(flag, &[variable]), "etcd Version: 3.5.35");
 }
 
 #[test]

@@ -51,24 +51,24 @@ pub(super) fn read_peers(
     config: &Config,
     notes: &mut Vec<Note>,
 ) -> Result<TlsConfig, LoadError> {
-    let listen = &config.listen_peer_urls;
-    let uses_tls = settings.path("peer-cert-file").is_some() || is_any_secure([listen]);
+    let listen_urls = &config.listen_peer_urls;
+    let uses_tls = settings.path("peer-cert-file").is_some() || is_any_secure([listen_urls]);
     let tls = TlsSettings {
         skip_client_san_verification: settings.get("peer-skip-client-san-verification"),
         ..read(settings, ["peer-", "peer-"], uses_tls, notes)?
     };
     let auto = settings.get("peer-auto-tls");
     let tls = build_config(settings, tls, auto, Audience::Peers, notes)?;
-    if let Some(url) = url_missing_certificate(&tls, listen) {
+    if let Some(url) = url_missing_certificate(&tls, listen_urls) {
         return invalid(format!(
             "cannot listen on TLS for {}: KeyFile and CertFile are not presented",
             url.address()
         ));
     }
-    if is_any_secure([listen]) {
+    if is_any_secure([listen_urls]) {
         check_restrictions(&tls, ["peer-", "peer-"])?;
     }
-    warn_about_plaintext(&tls, listen, Audience::Peers, notes);
+    warn_about_plaintext(&tls, listen_urls, Audience::Peers, notes);
     Ok(tls)
 }
 
@@ -97,19 +97,19 @@ pub(super) fn read_clients(
             auto,
             ..TlsConfig::default()
         };
-        for listen in &urls[..2] {
-            warn_about_plaintext(&tls, listen, Audience::Clients, notes);
+        for listen_urls in &urls[..2] {
+            warn_about_plaintext(&tls, listen_urls, Audience::Clients, notes);
         }
         return Ok(TlsConfig::default());
     }
     let tls = build_config(settings, tls, auto, Audience::Clients, notes)?;
-    for listen in &urls[..2] {
-        if let Some(url) = url_missing_certificate(&tls, listen) {
+    for listen_urls in &urls[..2] {
+        if let Some(url) = url_missing_certificate(&tls, listen_urls) {
             return invalid(format!(
                 "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with HTTPS scheme"
             ));
         }
-        warn_about_plaintext(&tls, listen, Audience::Clients, notes);
+        warn_about_plaintext(&tls, listen_urls, Audience::Clients, notes);
     }
     if url_missing_certificate(&tls, &config.listen_metrics_urls).is_some() {
         return invalid(
@@ -236,18 +236,18 @@ fn build_config(
 }
 
 /// Returns the first HTTPS URL if no certificate is configured.
-fn url_missing_certificate<'a>(tls: &TlsConfig, listen: &'a [Url]) -> Option<&'a Url> {
-    let mut secure = listen.iter().filter(|url| url.is_secure());
+fn url_missing_certificate<'a>(tls: &TlsConfig, listen_urls: &'a [Url]) -> Option<&'a Url> {
+    let mut secure = listen_urls.iter().filter(|url| url.is_secure());
     secure.next().filter(|_| !tls.has_certificate())
 }
 
 fn warn_about_plaintext(
     tls: &TlsConfig,
-    listen: &[Url],
+    listen_urls: &[Url],
     port_kind: Audience,
     notes: &mut Vec<Note>,
 ) {
-    for url in listen.iter().filter(|url| !url.is_secure()) {
+    for url in listen_urls.iter().filter(|url| !url.is_secure()) {
         if tls.has_certificate() {
             notes.push(Note::CertificateUnused(port_kind, url.to_string()));
         }

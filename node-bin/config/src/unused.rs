@@ -25,11 +25,14 @@ pub(super) fn report(settings: &Settings, config: &Config, notes: &mut Vec<Note>
 
 /// Returns the reason why a setting has no effect in this configuration, or `None` if it takes effect.
 fn missing_prerequisite(name: &str, config: &Config) -> Option<&'static str> {
-    let clients = &config.client_tls;
-    let peers = &config.peer_tls;
-    let verifies = |tls: &TlsConfig| tls.requires_client_certificates() && !tls.auto;
+    let client_tls = &config.client_tls;
+    let peer_tls = &config.peer_tls;
+    let verifies_clients = |tls: &TlsConfig| tls.requires_client_certificates() && !tls.auto;
     let (is_met, reason) = match name {
-        "client-crl-file" => (verifies(clients), "client certificates are not required"),
+        "client-crl-file" => (
+            verifies_clients(client_tls),
+            "client certificates are not required",
+        ),
         "cert-file"
         | "key-file"
         | "auto-tls"
@@ -38,8 +41,8 @@ fn missing_prerequisite(name: &str, config: &Config) -> Option<&'static str> {
         | "client-cert-file"
         | "client-key-file"
         | "client-cert-allowed-cn"
-        | "client-cert-allowed-hostname" => (clients.is_wanted(), "no client URL uses TLS"),
-        "peer-crl-file" if peers.auto => (false, "--peer-auto-tls does not verify certificates"),
+        | "client-cert-allowed-hostname" => (client_tls.is_wanted(), "no client URL uses TLS"),
+        "peer-crl-file" if peer_tls.auto => (false, "--peer-auto-tls does not verify certificates"),
         "peer-trusted-ca-file"
         | "peer-crl-file"
         | "peer-cert-allowed-cn"
@@ -47,10 +50,14 @@ fn missing_prerequisite(name: &str, config: &Config) -> Option<&'static str> {
             config.listen_peer_urls.iter().any(Url::is_secure),
             "none of this member's peer URLs uses TLS, so incoming connections are not verified",
         ),
-        "cipher-suites" | "tls-min-version" | "tls-max-version" => {
-            (clients.is_wanted() || peers.is_wanted(), "no URL uses TLS")
-        }
-        "self-signed-cert-validity" => (clients.auto || peers.auto, "no certificate is generated"),
+        "cipher-suites" | "tls-min-version" | "tls-max-version" => (
+            client_tls.is_wanted() || peer_tls.is_wanted(),
+            "no URL uses TLS",
+        ),
+        "self-signed-cert-validity" => (
+            client_tls.auto || peer_tls.auto,
+            "no certificate is generated",
+        ),
         "auth-token-ttl" => (
             config.auth_token == AuthToken::Simple,
             "it applies only to simple tokens; for JWT, set the ttl option in --auth-token",

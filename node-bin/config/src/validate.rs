@@ -57,7 +57,7 @@ pub(super) fn build(
     let log = log_settings::read(settings, notes)?;
     let nonzero_duration =
         |name| Some(settings.duration(name)).filter(|duration| !duration.is_zero());
-    let positive = |name| settings.positive_duration(name);
+    let positive_duration = |name| settings.positive_duration(name);
     let discovery = discovery::read(settings)?;
     let mut config = Config {
         name: settings.text_or_default("name").into(),
@@ -93,7 +93,7 @@ pub(super) fn build(
         backend_batch_limit: Some(settings.get("backend-batch-limit")).filter(|limit| *limit > 0),
         bootstrap_defrag_threshold_megabytes: settings.get("bootstrap-defrag-threshold-megabytes"),
         compaction_batch_limit: settings.positive("compaction-batch-limit"),
-        compaction_sleep_interval: positive("compaction-sleep-interval"),
+        compaction_sleep_interval: positive_duration("compaction-sleep-interval"),
         corrupt_check_time: nonzero_duration("corrupt-check-time"),
         downgrade_check_time: nonzero_duration("downgrade-check-time"),
         compact_hash_check_time: settings.duration("compact-hash-check-time"),
@@ -136,8 +136,8 @@ pub(super) fn build(
         auth_token_ttl: Duration::from_secs(settings.get("auth-token-ttl")),
         bcrypt_cost: bcrypt_cost(settings.get("bcrypt-cost"), notes),
         warning_apply_duration: settings.duration("warning-apply-duration"),
-        warning_unary_request_duration: positive("warning-unary-request-duration"),
-        watch_progress_interval: positive("watch-progress-notify-interval")
+        warning_unary_request_duration: positive_duration("warning-unary-request-duration"),
+        watch_progress_interval: positive_duration("watch-progress-notify-interval")
             .max(WATCH_PROGRESS_INTERVAL_MIN),
         cors: settings.get("cors"),
         host_whitelist: settings.get("host-whitelist"),
@@ -413,7 +413,7 @@ fn check_remaining_settings(
 /// the cluster of a single member, the data directory (etcd: `UpdateDefaultClusterFromName`).
 fn fill_in_defaults(config: &mut Config, notes: &mut Vec<Note>, host: fn() -> Option<IpAddr>) {
     let defaults = Settings::default();
-    for (flag, listen, advertised) in [
+    for (flag, listen_urls, advertised) in [
         (
             "initial-advertise-peer-urls",
             &config.listen_peer_urls,
@@ -425,7 +425,7 @@ fn fill_in_defaults(config: &mut Config, notes: &mut Vec<Note>, host: fn() -> Op
             &mut config.advertise_client_urls,
         ),
     ] {
-        if let Some(("0.0.0.0", port)) = listen.first().and_then(Url::host_port)
+        if let Some(("0.0.0.0", port)) = listen_urls.first().and_then(Url::host_port)
             && *advertised == defaults.urls(flag)
             && let Some(host) = host()
         {

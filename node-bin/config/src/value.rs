@@ -160,9 +160,10 @@ fn parse_uint(text: &str, max: u64) -> Result<u64, ValueError> {
         [b'0', _, ..] => (&text[1..], 8),
         _ => (text, 10),
     };
-    let misplaced = text.starts_with('_') || text.ends_with('_') || text.contains("__");
+    let has_misplaced_underscore =
+        text.starts_with('_') || text.ends_with('_') || text.contains("__");
     let digits: String = digits.chars().filter(|c| *c != '_').collect();
-    if misplaced || digits.is_empty() || !digits.chars().all(|c| c.is_digit(radix)) {
+    if has_misplaced_underscore || digits.is_empty() || !digits.chars().all(|c| c.is_digit(radix)) {
         return Err(Syntax);
     }
     match u64::from_str_radix(&digits, radix) {

@@ -15,7 +15,7 @@ pub(crate) const NEWEST: Version = Version::new(3, 7, 5);
 
 /// The values to recommend for `--announced-server-version`, one per minor version that a member is known to work with.
 /// 3.8 has the same protocol and files as 3.7, but a member does not choose it by itself before its final release.
-const RECOMMENDED: [Version; 4] = [
+const RECOMMENDED_VERSIONS: [Version; 4] = [
     Version::new(3, 5, 35),
     ANNOUNCED,
     NEWEST,
@@ -26,7 +26,7 @@ const RECOMMENDED: [Version; 4] = [
 #[doc(hidden)]
 pub fn advice_for_newer_cluster(cluster: Version) -> String {
     let minor = short(cluster);
-    let mut recommended = RECOMMENDED.into_iter();
+    let mut recommended = RECOMMENDED_VERSIONS.into_iter();
     match recommended.find(|version| version.to_minor() == cluster.to_minor()) {
         Some(version) => {
             format!("set --announced-server-version={version} to run in a {minor} cluster")

@@ -63,7 +63,7 @@ pub(crate) fn parse(bytes: &[u8], warnings: &mut Vec<YamlWarning>) -> Result<Doc
         unquoted: HashMap::new(),
         warnings,
         line: 0,
-        values: 0,
+        value_count: 0,
     };
     let value = loop {
         match reader.next()? {
@@ -154,7 +154,7 @@ struct Reader<'a> {
     warnings: &'a mut Vec<YamlWarning>,
     /// The line number of the most recent parser event.
     line: usize,
-    values: usize,
+    value_count: usize,
 }
 
 impl<'a> Reader<'a> {
@@ -281,8 +281,8 @@ impl<'a> Reader<'a> {
     }
 
     fn count(&mut self, values: usize) -> Result<(), YamlError> {
-        self.values = self.values.saturating_add(values);
-        if self.values > VALUES_MAX {
+        self.value_count = self.value_count.saturating_add(values);
+        if self.value_count > VALUES_MAX {
             Err(YamlError::TooManyValues)
         } else {
             Ok(())
@@ -420,9 +420,9 @@ mod tests {
     #[test]
     fn windows_encodings_are_read() {
         let text = "\u{feff}name: Zürich\r\nx: 1\r\n";
-        let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        let big: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
-        for bytes in [text.as_bytes(), &little, &big] {
+        let utf16_le: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let utf16_be: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
+        for bytes in [text.as_bytes(), &utf16_le, &utf16_be] {
             let document = parse(bytes).unwrap();
             assert_eq!(document.value, json!({"name": "Zürich", "x": 1}));
         }
@@ -459,12 +459,12 @@ mod tests {
 
     #[test]
     fn copies_of_long_strings_count_toward_the_value_limit() {
-        let long = "x".repeat(100_000);
+        let long_string = "x".repeat(100_000);
         let aliases = "*a,".repeat(1000);
         for text in [
-            format!("[&a {long}, {aliases}]"),
-            format!("[&a {{? {long} : 1}}, {aliases}]"),
-            format!("? {long}\n: {{{}}}", "k: 1,".repeat(1000)),
+            format!("[&a {long_string}, {aliases}]"),
+            format!("[&a {{? {long_string} : 1}}, {aliases}]"),
+            format!("? {long_string}\n: {{{}}}", "k: 1,".repeat(1000)),
         ] {
             assert_eq!(read(&text).err(), Some(YamlError::TooManyValues));
         }

@@ -30,7 +30,7 @@ use transport_http::{
 use crate::{
     history::{History, Report},
     local_metrics::{LocalMetrics, unix_time},
-    view::{Observation, Survey},
+    view::{ClusterObservation, Observation},
 };
 
 /// The path at which a member serves its report on the peer port.
@@ -72,7 +72,7 @@ struct MemberCache {
     /// member does not serve its own report.
     history: Option<History>,
     /// The member's last report, and the local Unix time at which it was received.
-    last: Option<(Arc<Report>, f64)>,
+    last_report: Option<(Arc<Report>, f64)>,
 }
 
 /// Why a member's metrics could not be fetched.
@@ -106,15 +106,16 @@ impl Collector {
 
     /// Whether the request carries the credentials that `MemberList` would require.
     async fn authorize_list(&self, request: &Parts) -> bool {
-        let secure = request.extensions.get::<SecureClient>();
+        let secure_client = request.extensions.get::<SecureClient>();
         let mut tls = self.client_tls.iter();
-        if secure.is_none() && tls.any(|tls| tls.client_cert_auth || tls.trusted_ca_file.is_some())
+        if secure_client.is_none()
+            && tls.any(|tls| tls.client_cert_auth || tls.trusted_ca_file.is_some())
         {
             return false;
         }
         let token = request.headers.get(AUTHORIZATION);
         let token = token.map(|token| bare_token(token.as_bytes()));
-        let common_name = secure.and_then(|client| client.common_name.as_deref());
+        let common_name = secure_client.and_then(|client| client.common_name.as_deref());
         // Validating an unknown token waits for the leader. Use a timeout, because the page must also work without a
         // leader.
         let user = timeout(
@@ -146,15 +147,15 @@ impl Collector {
         let observations = members
             .into_iter()
             .enumerate()
-            .filter_map(|(position, listed)| {
-                let cache = caches.remove(&listed.id)?;
-                Some(self.observe_member(listed, position, cache))
+            .filter_map(|(position, member)| {
+                let cache = caches.remove(&member.id)?;
+                Some(self.observe_member(member, position, cache))
             });
-        let survey = Survey {
+        let survey = ClusterObservation {
             members: join_all(observations).await,
             cluster: self.member.ids.cluster_id.to_string(),
             observer: self.member.id().to_string(),
-            at: unix_time(),
+            observed_at: unix_time(),
             has_names,
         };
         let data = spawn_blocking(move || survey.json().to_string()).await;
@@ -165,18 +166,18 @@ impl Collector {
 
     async fn observe_member(
         &self,
-        listed: Member,
+        member: Member,
         position: usize,
         cache: &mut MemberCache,
     ) -> Observation {
         let mut observation = Observation::default();
         let requested_at = unix_time();
-        let report = if listed.id == self.member.id() {
+        let report = if member.id == self.member.id() {
             self.local.report().await
         } else if position >= MEMBERS_MAX {
             Err(format!("the console queries at most {MEMBERS_MAX} members"))
         } else {
-            self.fetch_report(&listed, cache, &mut observation).await
+            self.fetch_report(&member, cache, &mut observation).await
         };
         match report {
             Ok(report) => {
@@ -187,13 +188,13 @@ impl Collector {
                     (reading_time - responded_at).max(0.0) + (reading_time - requested_at).min(0.0);
                 observation.clock_ahead = (!observation.is_scraped).then_some(clock_skew);
                 observation.is_fresh = true;
-                cache.last = Some((Arc::new(report), reading_time - clock_skew));
+                cache.last_report = Some((Arc::new(report), reading_time - clock_skew));
             }
-            Err(reason) => observation.note = Some(reason),
+            Err(reason) => observation.failure_reason = Some(reason),
         }
         Observation {
-            listed,
-            last: cache.last.clone(),
+            member,
+            last_report: cache.last_report.clone(),
             ..observation
         }
     }
@@ -202,13 +203,13 @@ impl Collector {
     /// back to `/metrics`, which still works for an etcd member or one that is cut off from its peers.
     async fn fetch_report(
         &self,
-        listed: &Member,
+        member: &Member,
         cache: &mut MemberCache,
         observation: &mut Observation,
     ) -> Result<Report, String> {
-        let id = listed.id.to_string();
+        let id = member.id.to_string();
         let peer_failure =
-            match first_success(&listed.peer_urls, |url| self.request_report(url, &id)).await {
+            match first_success(&member.peer_urls, |url| self.request_report(url, &id)).await {
                 Ok(report) => {
                     cache.history = None;
                     return Ok(report);
@@ -216,21 +217,23 @@ impl Collector {
                 Err(failure) => failure,
             };
         let has_no_console = peer_failure.status == Some(StatusCode::NOT_FOUND);
-        match first_success(&listed.client_urls, |url| self.scrape(url, &id)).await {
+        match first_success(&member.client_urls, |url| self.scrape(url, &id)).await {
             Ok((now, extras)) => {
                 observation.is_scraped = true;
-                observation.note = (!has_no_console).then_some(peer_failure.reason);
-                let history = cache.history.get_or_insert_with(|| match &cache.last {
-                    Some((report, at)) => History::continue_from(report, *at),
-                    None => History::default(),
-                });
+                observation.failure_reason = (!has_no_console).then_some(peer_failure.reason);
+                let history = cache
+                    .history
+                    .get_or_insert_with(|| match &cache.last_report {
+                        Some((report, received_at)) => History::continue_from(report, *received_at),
+                        None => History::default(),
+                    });
                 history.add(&now, &extras);
                 Ok(history.report(now, extras))
             }
             Err(failure) => {
-                let is_linked = self.member.transport.active_since(listed.id).is_some();
+                let is_connected = self.member.transport.active_since(member.id).is_some();
                 observation.is_unreachable =
-                    !is_linked && peer_failure.status.or(failure.status).is_none();
+                    !is_connected && peer_failure.status.or(failure.status).is_none();
                 Err(if has_no_console {
                     failure.reason
                 } else {
@@ -264,10 +267,10 @@ impl Collector {
             .get(&path, HeaderMap::new(), RESPONSE_TIMEOUT, METRICS_BYTES_MAX)
             .await;
         let (status, _, body) = response.map_err(|reason| Failure::new(None, reason))?;
-        let at = unix_time();
+        let scraped_at = unix_time();
         let parse = move || {
             let text = String::from_utf8_lossy(&body);
-            let reading = Reading::from_metrics(&text, at)
+            let reading = Reading::from_metrics(&text, scraped_at)
                 .ok_or("the endpoint does not serve etcd metrics")?;
             Ok((reading, ExtraMetrics::from_metrics(&text)))
         };

@@ -10,7 +10,7 @@ use node_checks::{ExtraMetrics, Histogram, Reading, Window, text::printable};
 use serde::{Deserialize, Serialize};
 
 /// Seconds between two points of a plot.
-pub(crate) const STEP: f64 = 10.0;
+pub(crate) const STEP_SECS: f64 = 10.0;
 /// Maximum number of points per plot, which covers one hour. The oldest points are dropped first.
 const POINTS_MAX: usize = 360;
 /// Maximum number of events. The oldest events are dropped first.
@@ -19,9 +19,9 @@ const EVENTS_MAX: usize = 128;
 const EVENT_CHARS_MAX: usize = 64;
 /// The allowed time between the two readings that form a window, in seconds. A shorter window has too few observations,
 /// and a longer one does not reflect the current state.
-const WINDOW: std::ops::Range<f64> = 4.0..3.0 * STEP;
+const WINDOW: std::ops::Range<f64> = 4.0..3.0 * STEP_SECS;
 /// The report format version. It only changes when the meaning of a field changes.
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 
 type Measure = fn(Window) -> Option<f64>;
 
@@ -99,7 +99,7 @@ pub(crate) struct Event {
 /// Plots and events, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Hour {
+pub(crate) struct Timeline {
     /// The Unix time of each point, in whole seconds.
     pub times: VecDeque<f64>,
     pub plots: BTreeMap<String, VecDeque<Option<f32>>>,
@@ -115,7 +115,7 @@ pub(crate) struct Report {
     pub now: Reading,
     /// Additional metrics taken together with `before` and `now`.
     pub extras: [ExtraMetrics; 2],
-    pub hour: Hour,
+    pub hour: Timeline,
 }
 
 /// The last hour of one member's plots and events, along with the readings from which the two latest points were
@@ -123,19 +123,22 @@ pub(crate) struct Report {
 #[derive(Default)]
 pub(crate) struct History {
     readings: VecDeque<(Reading, ExtraMetrics)>,
-    hour: Hour,
+    timeline: Timeline,
 }
 
 impl History {
-    /// Creates a history that continues from `report`. `at` is the time of that report on the local clock.
-    pub(crate) fn continue_from(report: &Report, at: f64) -> History {
-        let mut hour = report.hour.clone();
-        let shift = (at - report.now.at).round();
-        hour.times.iter_mut().for_each(|time| *time += shift);
-        hour.events.iter_mut().for_each(|event| event.at += shift);
+    /// Creates a history that continues from `report`. `report_time` is the time of that report on the local clock.
+    pub(crate) fn continue_from(report: &Report, report_time: f64) -> History {
+        let mut timeline = report.hour.clone();
+        let shift = (report_time - report.now.at).round();
+        timeline.times.iter_mut().for_each(|time| *time += shift);
+        timeline
+            .events
+            .iter_mut()
+            .for_each(|event| event.at += shift);
         History {
             readings: VecDeque::new(),
-            hour,
+            timeline,
         }
     }
 
@@ -143,17 +146,17 @@ impl History {
         self.readings.is_empty()
     }
 
-    /// Adds a point to the plots for a new reading, unless the previous reading is less than `STEP` seconds old.
+    /// Adds a point to the plots for a new reading, unless the previous reading is less than `STEP_SECS` seconds old.
     pub(crate) fn add(&mut self, now: &Reading, extras: &ExtraMetrics) {
         if let Some((last, _)) = self.readings.back() {
             // Allow for a timer that fires slightly early, and for a clock that was set back.
-            if (0.0..0.9 * STEP).contains(&(now.at - last.at)) {
+            if (0.0..0.9 * STEP_SECS).contains(&(now.at - last.at)) {
                 return;
             }
             if let Some(window) =
                 Window::new(last, now).filter(|window| window.seconds() < WINDOW.end)
             {
-                self.hour.add(window);
+                self.timeline.add(window);
             }
         }
         self.readings.push_back((now.clone(), extras.clone()));
@@ -168,30 +171,33 @@ impl History {
             .rfind(|(before, _)| WINDOW.contains(&(now.at - before.at)));
         let (before, earlier_extras) = before.cloned().unzip();
         Report {
-            format: FORMAT,
+            format: FORMAT_VERSION,
             before,
             now,
             extras: [earlier_extras.unwrap_or_default(), extras],
-            hour: self.hour.clone(),
+            hour: self.timeline.clone(),
         }
     }
 }
 
-impl Hour {
+impl Timeline {
     fn add(&mut self, window: Window) {
-        let at = window.now.at.round();
+        let timestamp = window.now.at.round();
         // The system clock was set back.
-        if self.times.back() > Some(&at) {
-            *self = Hour::default();
+        if self.times.back() > Some(&timestamp) {
+            *self = Timeline::default();
         }
-        self.times.push_back(at);
+        self.times.push_back(timestamp);
         for (name, measure) in PLOTS {
             let plot = self.plots.entry(name.into()).or_default();
             plot.push_back(measure(window).map(|value| value as f32));
         }
         let events = changes(window).into_iter();
-        self.events
-            .extend(events.map(|(what, peer)| Event { at, what, peer }));
+        self.events.extend(events.map(|(description, peer)| Event {
+            at: timestamp,
+            what: description,
+            peer,
+        }));
         self.enforce_limits();
     }
 
@@ -214,8 +220,8 @@ fn keep_last<T>(queue: &mut VecDeque<T>, count: usize) {
 /// Derives the events between two readings, each with the peer it concerns, if any.
 fn changes(window: Window) -> Vec<(String, Option<String>)> {
     let Window { before, now } = window;
-    let changed_to = |state: fn(&Reading) -> Option<bool>, to: bool| {
-        state(before) == Some(!to) && state(now) == Some(to)
+    let changed_to = |state: fn(&Reading) -> Option<bool>, new_value: bool| {
+        state(before) == Some(!new_value) && state(now) == Some(new_value)
     };
     let is_healthy = |reading: &Reading| Some(reading.trouble.is_none());
     let has_alarm = |reading: &Reading| {
@@ -227,7 +233,7 @@ fn changes(window: Window) -> Vec<(String, Option<String>)> {
         )
     };
     let mut events = Vec::new();
-    for (has_happened, what) in [
+    for (has_happened, description) in [
         (
             changed_to(|reading| reading.is_leader, true),
             "became the leader",
@@ -253,13 +259,13 @@ fn changes(window: Window) -> Vec<(String, Option<String>)> {
             "sent a backup",
         ),
     ] {
-        events.extend(has_happened.then(|| (what.into(), None)));
+        events.extend(has_happened.then(|| (description.into(), None)));
     }
     for (id, link) in &now.links {
         let Some(earlier) = before.links.get(id) else {
             continue;
         };
-        for (has_happened, what) in [
+        for (has_happened, description) in [
             (earlier.is_active && !link.is_active, "lost its link to"),
             (
                 !earlier.is_active && link.is_active,
@@ -267,7 +273,7 @@ fn changes(window: Window) -> Vec<(String, Option<String>)> {
             ),
             (link.snapshots > earlier.snapshots, "sent a snapshot to"),
         ] {
-            events.extend(has_happened.then(|| (what.into(), Some(id.clone()))));
+            events.extend(has_happened.then(|| (description.into(), Some(id.clone()))));
         }
     }
     events
@@ -278,7 +284,7 @@ impl Report {
     pub(crate) fn parse(json: &[u8]) -> Result<Report, String> {
         let malformed = |error| format!("the member's console data is malformed: {error}");
         let mut report: Report = serde_json::from_slice(json).map_err(malformed)?;
-        if report.format != FORMAT {
+        if report.format != FORMAT_VERSION {
             return Err(format!(
                 "the member's console data has the unknown format {}",
                 report.format
@@ -305,12 +311,12 @@ mod tests {
     use super::*;
 
     /// A member with 50 requests a second.
-    fn reading(at: f64) -> Reading {
+    fn reading(timestamp: f64) -> Reading {
         Reading {
-            at,
+            at: timestamp,
             kind: Some(Kind::Ours),
             is_leader: Some(false),
-            requests: Some(50.0 * at),
+            requests: Some(50.0 * timestamp),
             links: [("b".into(), Link::default())].into(),
             ..Reading::default()
         }
@@ -318,15 +324,15 @@ mod tests {
 
     fn history(times: impl IntoIterator<Item = i32>) -> History {
         let mut history = History::default();
-        times
-            .into_iter()
-            .for_each(|at| history.add(&reading(at.into()), &ExtraMetrics::default()));
+        times.into_iter().for_each(|timestamp| {
+            history.add(&reading(timestamp.into()), &ExtraMetrics::default())
+        });
         history
     }
 
     #[test]
     fn history_keeps_one_point_per_step_for_the_last_hour() {
-        let Hour { times, plots, .. } = history((0..=7200).step_by(5)).hour;
+        let Timeline { times, plots, .. } = history((0..=7200).step_by(5)).timeline;
         assert_eq!((times.len(), times[0], times[359]), (360, 3610.0, 7200.0));
         assert_eq!(plots["requests"], [Some(50.0); 360]);
         assert_eq!(plots["fsync"], [None; 360]);
@@ -334,8 +340,8 @@ mod tests {
 
     #[test]
     fn p99_covers_only_the_window() {
-        let reading = |at: f64, [fast, slow, count]: [u32; 3]| Reading {
-            at,
+        let reading = |timestamp: f64, [fast, slow, count]: [u32; 3]| Reading {
+            at: timestamp,
             fsync: serde_json::from_value(
                 json!({ "buckets": [[1, fast], [3, slow]], "count": count }),
             )
@@ -356,8 +362,8 @@ mod tests {
 
     #[test]
     fn a_pause_leaves_a_gap_and_a_clock_rollback_resets_the_history() {
-        assert_eq!(history([0, 10, 500, 510]).hour.times, [10.0, 510.0]);
-        assert_eq!(history([500, 510, 100, 110]).hour.times, [110.0]);
+        assert_eq!(history([0, 10, 500, 510]).timeline.times, [10.0, 510.0]);
+        assert_eq!(history([500, 510, 100, 110]).timeline.times, [110.0]);
     }
 
     #[test]
@@ -368,16 +374,16 @@ mod tests {
         );
         [120.0, 130.0]
             .into_iter()
-            .for_each(|at| next.add(&reading(at), &ExtraMetrics::default()));
-        assert_eq!(next.hour.times, [110.0, 130.0]);
+            .for_each(|timestamp| next.add(&reading(timestamp), &ExtraMetrics::default()));
+        assert_eq!(next.timeline.times, [110.0, 130.0]);
     }
 
     #[test]
     fn report_window_is_neither_too_short_nor_too_long() {
         let history = history([0, 10]);
-        let window_start = |at| {
+        let window_start = |timestamp| {
             history
-                .report(reading(at), ExtraMetrics::default())
+                .report(reading(timestamp), ExtraMetrics::default())
                 .before
                 .map(|before| before.at)
         };
@@ -398,7 +404,7 @@ mod tests {
         history.add(&now, &ExtraMetrics::default());
         now.at = 20.0;
         history.add(&now, &ExtraMetrics::default());
-        let events = history.hour.events.iter();
+        let events = history.timeline.events.iter();
         let events: Vec<_> = events
             .map(|event| (event.at, &*event.what, event.peer.as_deref()))
             .collect();

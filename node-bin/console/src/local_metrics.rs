@@ -13,7 +13,7 @@ use node_checks::{ExtraMetrics, Reading};
 use node_telemetry::metrics::Metrics;
 use tokio::{sync::Mutex, task::spawn_blocking, time::sleep};
 
-use crate::history::{History, Report, STEP};
+use crate::history::{History, Report, STEP_SECS};
 
 pub(crate) struct LocalMetrics {
     reader: Reader,
@@ -37,10 +37,10 @@ impl LocalMetrics {
         }
     }
 
-    /// Adds a reading to the history every `STEP` seconds. Never returns.
+    /// Adds a reading to the history every `STEP_SECS` seconds. Never returns.
     pub(crate) async fn record(&self) {
         loop {
-            sleep(Duration::from_secs_f64(STEP)).await;
+            sleep(Duration::from_secs_f64(STEP_SECS)).await;
             // A failure leaves a gap in the plots, and the page shows the cause.
             let _ = self
                 .read(|history, now, extras| history.add(&now, &extras))
@@ -69,28 +69,28 @@ impl LocalMetrics {
         let leases = self.reader.leases();
         let is_downgrading = self.reader.membership().downgrade().is_some();
         let read = move || {
-            let at = unix_time();
+            let timestamp = unix_time();
             let text = metrics.render_brief();
-            let mut now =
-                Reading::from_metrics(&text, at).ok_or("the member has no Raft metrics")?;
-            now.leases = Some(leases.read().len() as f64);
-            now.is_downgrading = is_downgrading;
+            let mut reading =
+                Reading::from_metrics(&text, timestamp).ok_or("the member has no Raft metrics")?;
+            reading.leases = Some(leases.read().len() as f64);
+            reading.is_downgrading = is_downgrading;
             Ok(on_reading(
                 &mut history,
-                now,
+                reading,
                 ExtraMetrics::from_metrics(&text),
             ))
         };
         // Use a short-lived thread, because the allocator caches freed memory per thread. Tokio's blocking pool would
         // run this on each of its threads in turn, and the periodic disk checks keep those threads alive. Every one of
         // them would then retain the memory used for a reading.
-        let on_new_thread = spawn_blocking(|| {
+        let task = spawn_blocking(|| {
             let thread = thread::Builder::new().name("console".into()).spawn(read);
             let thread = thread.map_err(|error| format!("cannot start a thread: {error}"))?;
             thread
                 .join()
                 .map_err(|_| "the thread that collects the member's metrics panicked")?
         });
-        on_new_thread.await.map_err(|error| error.to_string())?
+        task.await.map_err(|error| error.to_string())?
     }
 }

@@ -32,7 +32,7 @@ const BROWSERS_MAX: usize = 4;
 /// Maximum number of concurrent requests from other members; additional ones get a 503.
 const MEMBERS_MAX: usize = 16;
 
-const SCRIPT: &str = "text/javascript; charset=utf-8";
+const JS_CONTENT_TYPE: &str = "text/javascript; charset=utf-8";
 /// The path relative to [`PATH`], the content type and the content of each file.
 const FILES: [(&str, &str, &str); 9] = [
     (
@@ -45,13 +45,33 @@ const FILES: [(&str, &str, &str); 9] = [
         "text/css; charset=utf-8",
         include_str!("../page/style.css"),
     ),
-    ("/app.js", SCRIPT, include_str!("../page/app.js")),
-    ("/dom.js", SCRIPT, include_str!("../page/dom.js")),
-    ("/names.js", SCRIPT, include_str!("../page/names.js")),
-    ("/plots.js", SCRIPT, include_str!("../page/plots.js")),
-    ("/summary.js", SCRIPT, include_str!("../page/summary.js")),
-    ("/tables.js", SCRIPT, include_str!("../page/tables.js")),
-    ("/units.js", SCRIPT, include_str!("../page/units.js")),
+    ("/app.js", JS_CONTENT_TYPE, include_str!("../page/app.js")),
+    ("/dom.js", JS_CONTENT_TYPE, include_str!("../page/dom.js")),
+    (
+        "/names.js",
+        JS_CONTENT_TYPE,
+        include_str!("../page/names.js"),
+    ),
+    (
+        "/plots.js",
+        JS_CONTENT_TYPE,
+        include_str!("../page/plots.js"),
+    ),
+    (
+        "/summary.js",
+        JS_CONTENT_TYPE,
+        include_str!("../page/summary.js"),
+    ),
+    (
+        "/tables.js",
+        JS_CONTENT_TYPE,
+        include_str!("../page/tables.js"),
+    ),
+    (
+        "/units.js",
+        JS_CONTENT_TYPE,
+        include_str!("../page/units.js"),
+    ),
 ];
 
 const HEADERS: [(HeaderName, &str); 4] = [
@@ -125,13 +145,14 @@ async fn respond_with_permit(
     json: impl Future<Output = Result<Bytes, String>>,
 ) -> http::Response<Bytes> {
     let Ok(_permit) = permits.try_acquire() else {
-        let mut busy = error(
+        let mut response = error(
             StatusCode::SERVICE_UNAVAILABLE,
             "too many requests for the console",
         );
-        busy.headers_mut()
+        response
+            .headers_mut()
             .insert(header::RETRY_AFTER, HeaderValue::from_static("5"));
-        return busy;
+        return response;
     };
     match json.await {
         Ok(json) => build_response(StatusCode::OK, JSON, json),
@@ -164,8 +185,8 @@ mod tests {
 
     #[test]
     fn the_page_is_small_and_uses_no_html_injection_sinks() {
-        let all = FILES.map(|(.., text)| text).concat();
-        assert!(all.len() < 60_000);
+        let all_sources = FILES.map(|(.., text)| text).concat();
+        assert!(all_sources.len() < 60_000);
         for sink in [
             "innerHTML",
             "outerHTML",
@@ -173,7 +194,7 @@ mod tests {
             "document.write",
             "eval(",
         ] {
-            assert!(!all.contains(sink), "{sink}");
+            assert!(!all_sources.contains(sink), "{sink}");
         }
     }
 

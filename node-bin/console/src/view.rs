@@ -18,20 +18,20 @@ use crate::history::{Report, p99};
 /// Checks that need a client's view of the cluster. Only `doctor` runs them.
 const SKIPPED_CHECKS: [&str; 3] = ["split", "certificate", "open"];
 /// How long events are shown, in seconds. This matches the span of the plots.
-const HOUR: f64 = 3600.0;
+const EVENT_MAX_AGE_SECS: f64 = 3600.0;
 /// Maximum number of events across all members. The oldest events are omitted.
 const EVENTS_MAX: usize = 100;
 /// Maximum number of links named in a finding. The link matrix on the page shows all of them.
 const NAMED_LINKS_MAX: usize = 2;
 
 /// The result of querying all members once.
-pub(crate) struct Survey {
+pub(crate) struct ClusterObservation {
     pub members: Vec<Observation>,
     pub cluster: String,
-    /// The ID of the member that ran the survey.
+    /// The ID of the member that queried the others.
     pub observer: String,
     /// The observer's Unix time.
-    pub at: f64,
+    pub observed_at: f64,
     /// Whether the viewer may list the members.
     pub has_names: bool,
 }
@@ -39,21 +39,21 @@ pub(crate) struct Survey {
 /// The result of querying one member.
 #[derive(Default)]
 pub(crate) struct Observation {
-    pub listed: kvstore::membership::Member,
+    pub member: kvstore::membership::Member,
     /// The member's last report, and its time on the observer's clock.
-    pub last: Option<(Arc<Report>, f64)>,
-    /// Whether that report was received in this survey.
+    pub last_report: Option<(Arc<Report>, f64)>,
+    /// Whether that report was received in this round of queries.
     pub is_fresh: bool,
     /// Whether the report was built from the member's `/metrics`.
     pub is_scraped: bool,
     /// Whether the member appears to be unreachable.
     pub is_unreachable: bool,
     /// Why the request failed.
-    pub note: Option<String>,
+    pub failure_reason: Option<String>,
     pub clock_ahead: Option<f64>,
 }
 
-impl Survey {
+impl ClusterObservation {
     pub(crate) fn json(&self) -> Value {
         let cluster = Cluster::new(
             self.members
@@ -70,27 +70,27 @@ impl Survey {
                 .splice(..0, degraded_links_finding(&cluster));
         }
         let rows = cluster.members.iter().filter_map(|member| {
-            let mut all = self.members.iter();
+            let mut observations = self.members.iter();
             Some((
                 member,
-                all.find(|observation| observation.listed.id.to_string() == member.id)?,
+                observations.find(|observation| observation.member.id.to_string() == member.id)?,
             ))
         });
         let mut events: Vec<_> = rows
             .clone()
             .flat_map(|(member, observation)| events(&cluster, member, observation))
             .collect();
-        events.retain(|(at, _)| *at > self.at - HOUR);
+        events.retain(|(timestamp, _)| *timestamp > self.observed_at - EVENT_MAX_AGE_SECS);
         events.sort_by(|a, b| b.0.total_cmp(&a.0));
         let events = events.into_iter().take(EVENTS_MAX);
         json!({
-            "at": self.at,
+            "at": self.observed_at,
             "cluster": self.cluster,
             "observer": cluster.name_of(&self.observer),
             "has_names": self.has_names,
             "report": report,
             "members": rows.map(|(member, observation)| self.row(&cluster, member, observation)).collect::<Value>(),
-            "events": events.map(|(at, message)| json!({ "at": at, "says": message })).collect::<Value>(),
+            "events": events.map(|(timestamp, message)| json!({ "at": timestamp, "says": message })).collect::<Value>(),
         })
     }
 
@@ -100,9 +100,9 @@ impl Survey {
             .iter()
             .filter(|observation| observation.is_fresh)
             .filter_map(|observation| {
-                let [before, now] = observation.last.as_ref()?.0.extras.clone();
+                let [before, now] = observation.last_report.as_ref()?.0.extras.clone();
                 Some((
-                    observation.listed.id.to_string(),
+                    observation.member.id.to_string(),
                     Details {
                         before,
                         now,
@@ -112,38 +112,41 @@ impl Survey {
             });
         Context {
             members: members.collect(),
-            at: self.at,
+            at: self.observed_at,
             ..Context::default()
         }
     }
 
-    fn note(&self, observation: &Observation) -> Option<String> {
-        let hidden = "the reason is only shown to viewers with a client certificate or token";
+    fn visible_failure_reason(&self, observation: &Observation) -> Option<String> {
+        let hidden_notice =
+            "the reason is only shown to viewers with a client certificate or token";
         observation
-            .note
+            .failure_reason
             .as_deref()
-            .map(|note| if self.has_names { note } else { hidden }.into())
+            .map(|note| if self.has_names { note } else { hidden_notice }.into())
     }
 
     fn member(&self, observation: &Observation) -> Member {
-        let listed = &observation.listed;
+        let member = &observation.member;
         let report = observation
-            .last
+            .last_report
             .as_ref()
             .filter(|_| observation.is_fresh)
             .map(|(report, _)| report);
         // A name can be a megabyte long, so copy only its start. Keep one character over the limit, so that the name is
         // later marked as truncated.
-        let name = listed.name.chars().take(NAME_CHARS_MAX + 1);
+        let name = member.name.chars().take(NAME_CHARS_MAX + 1);
         Member {
-            id: listed.id.to_string(),
+            id: member.id.to_string(),
             name: name.filter(|_| self.has_names).collect(),
-            is_learner: listed.is_learner,
-            is_unstarted: listed.name.is_empty() && listed.client_urls.is_empty(),
+            is_learner: member.is_learner,
+            is_unstarted: member.name.is_empty() && member.client_urls.is_empty(),
             silent: self
-                .note(observation)
+                .visible_failure_reason(observation)
                 .filter(|_| observation.is_unreachable),
-            unread: self.note(observation).filter(|_| !observation.is_fresh),
+            unread: self
+                .visible_failure_reason(observation)
+                .filter(|_| !observation.is_fresh),
             before: report.and_then(|report| report.before.clone()),
             now: report.map(|report| report.now.clone()),
             clock_ahead: observation.clock_ahead,
@@ -160,48 +163,49 @@ impl Survey {
             Some(false) => "follower",
             None => "unknown",
         };
-        let has_page = self.has_names && member.id != self.observer && observation.last.is_some();
+        let has_page =
+            self.has_names && member.id != self.observer && observation.last_report.is_some();
         let urls = observation
-            .listed
+            .member
             .client_urls
             .iter()
             .filter_map(|url| PeerUrl::parse(url).ok());
-        let mut pages = urls.filter(|url| has_page && url.socket().is_none());
+        let mut console_urls = urls.filter(|url| has_page && url.socket().is_none());
         let mut row = json!({
             "id": member.id,
             "name": member.name,
             "role": role,
             "is_learner": member.is_learner,
-            "note": self.note(observation),
-            "url": pages.next().map(|url| url.as_str().to_owned()),
+            "note": self.visible_failure_reason(observation),
+            "url": console_urls.next().map(|url| url.as_str().to_owned()),
             "lag": cluster.lag(member),
             "restart": may_restart_in(cluster, &self.context(), member),
             "links": links(cluster, member),
         });
-        if let Some((report, at)) = &observation.last {
+        if let Some((report, report_time)) = &observation.last_report {
             // Include the last known values even if the member is down, since they may explain why it failed.
-            let last = Member {
+            let last_known = Member {
                 before: report.before.clone(),
                 now: Some(report.now.clone()),
                 ..Member::default()
             };
             let now = &report.now;
             row["numbers"] = json!({
-                "age": (!observation.is_fresh).then_some(self.at - at),
+                "age": (!observation.is_fresh).then_some(self.observed_at - report_time),
                 "kind": now.kind,
                 "version": now.version,
                 "uptime": now.uptime(),
-                "fsync": last.mean(|reading| Some(&reading.fsync)),
-                "fsync_p99": last.window().and_then(|window| p99(window, |reading| &reading.fsync)),
-                "commit": last.mean(|reading| Some(&reading.commit)),
-                "commit_p99": last.window().and_then(|window| p99(window, |reading| &reading.commit)),
-                "requests": last.window().and_then(|window| window.rate(|reading| reading.requests)),
+                "fsync": last_known.mean(|reading| Some(&reading.fsync)),
+                "fsync_p99": last_known.window().and_then(|window| p99(window, |reading| &reading.fsync)),
+                "commit": last_known.mean(|reading| Some(&reading.commit)),
+                "commit_p99": last_known.window().and_then(|window| p99(window, |reading| &reading.commit)),
+                "requests": last_known.window().and_then(|window| window.rate(|reading| reading.requests)),
                 "size": now.size,
                 "size_in_use": now.size_in_use,
                 "quota": now.quota,
                 "leases": now.leases,
                 "watchers": now.watchers,
-                "times": report.hour.times.iter().map(|time| (time + at - now.at).round()).collect::<Value>(),
+                "times": report.hour.times.iter().map(|time| (time + report_time - now.at).round()).collect::<Value>(),
                 "plots": report.hour.plots,
             });
         }
@@ -211,15 +215,15 @@ impl Survey {
 
 /// Returns a member's events, with times converted to the observer's clock.
 fn events(cluster: &Cluster, member: &Member, observation: &Observation) -> Vec<(f64, String)> {
-    let Some((report, at)) = &observation.last else {
+    let Some((report, report_time)) = &observation.last_report else {
         return Vec::new();
     };
     let name = &member.name;
-    let shift = at - report.now.at;
+    let shift = report_time - report.now.at;
     let started = report
         .now
         .started
-        .map(|at| (at + shift, format!("{name} started")));
+        .map(|started_at| (started_at + shift, format!("{name} started")));
     let events = report.hour.events.iter().map(|event| {
         let peer = event
             .peer
@@ -286,19 +290,19 @@ fn links(cluster: &Cluster, from: &Member) -> Map<String, Value> {
         return Map::new();
     };
     let window = from.window();
-    let unused = Link::default();
+    let default_link = Link::default();
     let receivers = cluster.members.iter().filter(|to| to.id != from.id);
     let cells = receivers.map(|to| {
-        let link = now.links.get(&to.id).unwrap_or(&unused);
+        let link = now.links.get(&to.id).unwrap_or(&default_link);
         let rate = |counter: fn(&Link) -> f64| window?.link_rate(&to.id, counter);
         let round_trip = from.mean(|reading| Some(&reading.links.get(&to.id)?.round_trip));
         let failures = rate(|link| link.send_failures);
         // etcd takes minutes to detect a dead link, so also check whether the member at either end is cut off.
-        let is_cut = [from, to]
+        let is_cut_off = [from, to]
             .iter()
             .any(|end| cluster.is_cut_off(end) == Some(true));
         let state = match link.is_attached {
-            _ if !link.is_active || is_cut || !to.answers() => "down",
+            _ if !link.is_active || is_cut_off || !to.answers() => "down",
             Some(false) => "no stream",
             _ if failures > Some(limits::DROP_RATE) => "drops",
             _ if round_trip > Some(limits::ROUND_TRIP) => "slow",
@@ -307,7 +311,7 @@ fn links(cluster: &Cluster, from: &Member) -> Map<String, Value> {
         let uptime = to.value(Reading::uptime);
         let cell = json!({
             "state": state,
-            "is_settling": state == "slow" && uptime.is_some_and(|up| up < limits::ROUND_TRIP_AGE),
+            "is_settling": state == "slow" && uptime.is_some_and(|uptime| uptime < limits::ROUND_TRIP_AGE),
             "round_trip": round_trip.or(link.round_trip.mean()).filter(|_| state != "down"),
             "is_since_start": round_trip.is_none() && link.round_trip.count > 0.0,
             "sent": rate(|link| link.sent_bytes),
@@ -329,10 +333,10 @@ mod tests {
 
     #[test]
     fn a_slow_link_is_reported_even_with_too_few_probes_for_a_check() {
-        let level = |at: f64, round_trip: f64| {
+        let level = |timestamp: f64, round_trip: f64| {
             let member = |[id, peer]: [&str; 2]| {
                 // One probe in the window is too few for the check `network`.
-                let reading = |at: f64, probes: f64| {
+                let reading = |timestamp: f64, probes: f64| {
                     let sum = probes * round_trip;
                     let metrics = format!(
                         "etcd_server_has_leader 1\nprocess_start_time_seconds 0\n\
@@ -340,12 +344,12 @@ mod tests {
                          etcd_network_peer_round_trip_time_seconds_count{{To=\"{peer}\"}} {probes}\n\
                          etcd_network_peer_round_trip_time_seconds_sum{{To=\"{peer}\"}} {sum}\n"
                     );
-                    Reading::from_metrics(&metrics, at)
+                    Reading::from_metrics(&metrics, timestamp)
                 };
                 Member {
                     id: id.into(),
-                    before: reading(at - 5.0, 1.0),
-                    now: reading(at, 2.0),
+                    before: reading(timestamp - 5.0, 1.0),
+                    now: reading(timestamp, 2.0),
                     ..Member::default()
                 }
             };

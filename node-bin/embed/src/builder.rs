@@ -119,16 +119,16 @@ impl MemberBuilder {
             port_zero: PortZero::Replace,
             ..LaunchOptions::unsupervised(&config)
         };
-        let launched = start::launch(config, Metrics::new()?, network, options).await;
-        let running = launched.map_err(LaunchError::into_public)?;
+        let result = start::launch(config, Metrics::new()?, network, options).await;
+        let running = result.map_err(LaunchError::into_public)?;
         Ok(Member { running })
     }
 
     fn into_flags(self) -> Vec<String> {
-        let peers = ["listen-peer-urls", "initial-advertise-peer-urls"];
-        let clients = ["listen-client-urls", "advertise-client-urls"];
-        let mut flags = url_flags(peers, &self.listen_peer_urls);
-        flags.extend(url_flags(clients, &self.listen_client_urls));
+        let peer_flags = ["listen-peer-urls", "initial-advertise-peer-urls"];
+        let client_flags = ["listen-client-urls", "advertise-client-urls"];
+        let mut flags = url_flags(peer_flags, &self.listen_peer_urls);
+        flags.extend(url_flags(client_flags, &self.listen_client_urls));
         // The last occurrence of a flag wins, so append the user's flags last to let them override the advertised URLs.
         flags.extend(self.flags);
         flags
@@ -177,9 +177,11 @@ mod tests {
 
     #[test]
     fn a_member_listens_only_on_given_urls() {
-        let none = config(Member::builder().name("m"));
-        assert!(none.listen_peer_urls.is_empty() && none.listen_client_urls.is_empty());
-        assert!(none.advertise_client_urls.is_empty());
+        let without_urls = config(Member::builder().name("m"));
+        assert!(
+            without_urls.listen_peer_urls.is_empty() && without_urls.listen_client_urls.is_empty()
+        );
+        assert!(without_urls.advertise_client_urls.is_empty());
 
         let builder = Member::builder()
             .name("m")

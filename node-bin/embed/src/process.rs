@@ -129,7 +129,7 @@ async fn run_members(
     let mut early_probes = EarlyProbes::Wait;
     loop {
         let running = tokio::select! {
-            started = process.start(data, early_probes) => started.inspect_err(|failure| process.log_failure(failure))?,
+            result = process.start(data, early_probes) => result.inspect_err(|failure| process.log_failure(failure))?,
             name = &mut signal => {
                 tracing::info!(signal = name, "received signal during the start");
                 return Ok(ExitReason::Stopped);
@@ -148,8 +148,8 @@ async fn run_members(
                 Outcome::Exit(ExitReason::Stopped)
             }
         };
-        let stopped = timeout(SHUTDOWN_TIMEOUT, running.stop()).await;
-        data = match (outcome, stopped.map_err(|_| Failure::StopTimedOut)?) {
+        let stop_result = timeout(SHUTDOWN_TIMEOUT, running.stop()).await;
+        data = match (outcome, stop_result.map_err(|_| Failure::StopTimedOut)?) {
             // Ignore a shutdown error here, because it only repeats the failure that self-healing is about to repair.
             (Outcome::Restart(data), _) => data,
             (Outcome::Exit(exit_reason), Ok(())) => return Ok(exit_reason),
@@ -259,11 +259,11 @@ impl<N: Fn() -> PeerNetwork> Process<N> {
             metrics.clone(),
             stop.clone(),
         );
-        let planning = async {
+        let wait_for_plan = async {
             let _stop = stop.drop_guard();
             self.mode.plan(data, listeners.peers, self.restore).await
         };
-        Ok(tokio::join!(planning, probes).0?)
+        Ok(tokio::join!(wait_for_plan, probes).0?)
     }
 
     async fn restart_with(&self, data: DataState) -> Result<Outcome, Failure> {
@@ -275,20 +275,20 @@ impl<N: Fn() -> PeerNetwork> Process<N> {
     async fn wait_for_outcome(&self, running: &Running) -> Result<Outcome, Failure> {
         let member = &*running.member;
         let mode = &self.mode;
-        let supervising = mode.supervise(member, &running.gate, running.metrics().recorder());
+        let supervisor = mode.supervise(member, &running.gate, running.metrics().recorder());
         let failure = tokio::select! {
             shutdown_reason = running.wait_for_shutdown() => match shutdown_reason {
                 ShutdownReason::Removed => None,
                 ShutdownReason::Fatal(reason) => Some((reason, classify::runtime_failure(member))),
             },
             () = mode.wait_until_replaceable(member) => Some((Fault::Damaged.to_string(), Some(Corruption::Corrupt))),
-            result = supervising => match result {
+            result = supervisor => match result {
                 Ok(Interruption::Removed) => None,
                 Ok(Interruption::NotAdmitted) => return Ok(Outcome::Restart(DataState::Unopened)),
                 Err(error) => Some((error.to_string(), None)),
             },
         };
-        let Some((reason, damage)) = failure else {
+        let Some((reason, corruption)) = failure else {
             return match mode.handle_removal(member, running.was_ready()).await? {
                 Some(data) => self.restart_with(data).await,
                 None => Ok(Outcome::Exit(ExitReason::Removed)),
@@ -296,27 +296,28 @@ impl<N: Fn() -> PeerNetwork> Process<N> {
         };
         let members = running.member.reader.members();
         let is_sole_member = matches!(&members[..], [sole] if sole.id == running.member.id());
-        match finding_for(damage, &reason)
+        match finding_for(corruption, &reason)
             .filter(|_| !is_sole_member && !matches!(mode, MembershipMode::Static))
         {
             // The missing files may have been replaced by intact ones in the meantime.
-            Some(_) if damage == Some(Corruption::Missing) => {
+            Some(_) if corruption == Some(Corruption::Missing) => {
                 tracing::error!(reason, "the member failed; starting it again");
                 Ok(Outcome::Restart(DataState::Unopened))
             }
             Some(finding) => self.restart_with(DataState::Corrupt(finding)).await,
             None => Err(Failure::Running {
                 reason,
-                is_damage: damage.is_some() && !lost_data::has_marker(&member.config, member.id()),
+                is_damage: corruption.is_some()
+                    && !lost_data::has_marker(&member.config, member.id()),
             }),
         }
     }
 }
 
-/// Returns a finding only if the member's own files prove the damage, because a finding causes those files to be moved
-/// aside.
-fn finding_for(damage: Option<Corruption>, reason: &dyn Display) -> Option<Finding> {
+/// Returns a finding only if the member's own files prove the corruption, because a finding causes those files to be
+/// moved aside.
+fn finding_for(corruption: Option<Corruption>, reason: &dyn Display) -> Option<Finding> {
     let cause = Cause::Damaged;
     let reason = reason.to_string();
-    (damage?.is_proved_locally()).then_some(Finding { cause, reason })
+    (corruption?.is_proved_locally()).then_some(Finding { cause, reason })
 }

@@ -62,8 +62,8 @@ pub async fn start_on(
     network: PeerNetwork,
 ) -> Result<Running, StartError> {
     let options = LaunchOptions::unsupervised(&config);
-    let launched = launch(config, metrics, network, options).await;
-    launched.map_err(LaunchError::into_public)
+    let result = launch(config, metrics, network, options).await;
+    result.map_err(LaunchError::into_public)
 }
 
 /// Like [`start_on`], but takes options, and returns the more precise internal error type.
@@ -83,19 +83,19 @@ pub(crate) async fn launch(
         config.data_dir.clone(),
     ];
     new_dirs.retain(|dir| dir.symlink_metadata().is_err());
-    let launched = tokio::select! {
+    let result = tokio::select! {
         biased;
-        launched = Box::pin(launch_on(ports, Arc::new(config), metrics, options)) => launched,
+        result = Box::pin(launch_on(ports, Arc::new(config), metrics, options)) => result,
         never = probes => match never {},
     };
-    if launched.is_err() {
+    if result.is_err() {
         // An empty directory would get in the way of a restore, or of moving the original files back.
         for dir in new_dirs {
             // This fails, as it should, if the directory has any contents.
             let _ = fs::remove_dir(dir);
         }
     }
-    launched
+    result
 }
 
 /// Runs the stages that follow the binding of `ports`.
@@ -109,7 +109,7 @@ async fn launch_on(
     let mut extensions = Extensions::load(&config, &recorder)?;
     let storage = Storage::recover(config, &recorder, &ports, &options).await?;
     if ports.has_assigned_peer_port {
-        storage.warn_of_changed_peer_urls();
+        storage.warn_about_changed_peer_urls();
     }
     let raft = Raft::start(storage, &metrics, &ports, &mut extensions, &options.gate)?;
     Ok(serve::start(raft, metrics, ports, extensions, options))

@@ -1,4 +1,4 @@
-//! Tests of what makes an embedded member suitable for other programs' tests.
+//! Tests of the features that let other programs use an embedded member in their own tests.
 
 use std::{path::Path, time::Duration};
 
@@ -9,7 +9,7 @@ use node_embed::{
 use tokio::time::timeout;
 
 const ANY_PORT: &str = "http://127.0.0.1:0";
-const DEADLINE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn builder(dir: &Path) -> MemberBuilder {
     let builder = Member::builder()
@@ -21,14 +21,14 @@ fn builder(dir: &Path) -> MemberBuilder {
 
 async fn start_and_wait(builder: MemberBuilder) -> Member {
     let member = builder.start().await.unwrap();
-    timeout(DEADLINE, member.ready()).await.unwrap().unwrap();
+    timeout(TIMEOUT, member.ready()).await.unwrap().unwrap();
     member
 }
 
 fn connect(member: &Member) -> Client {
     let mut config = Config::new(&member.client_urls().join(","));
-    config.timeout = DEADLINE;
-    config.dial_timeout = DEADLINE;
+    config.timeout = TIMEOUT;
+    config.dial_timeout = TIMEOUT;
     Client::new(config).unwrap()
 }
 
@@ -38,8 +38,8 @@ async fn listed_urls(member: &Member) -> [Vec<String>; 2] {
         .client()
         .member_list(MemberListRequest::default())
         .await;
-    let [listed] = list.unwrap().members.try_into().unwrap();
-    [listed.client_urls, listed.peer_urls].map(|urls| {
+    let [listed_member] = list.unwrap().members.try_into().unwrap();
+    [listed_member.client_urls, listed_member.peer_urls].map(|urls| {
         let urls = urls
             .iter()
             .map(|url| String::from_utf8_lossy(url.as_ref()).into_owned());
@@ -87,17 +87,17 @@ async fn a_restarted_member_publishes_its_new_client_port() {
 #[tokio::test]
 async fn peer_port_0_is_rejected_in_a_larger_cluster() {
     let dir = tempfile::tempdir().unwrap();
-    let named = builder(dir.path()).name("a");
-    let fixed = "http://127.0.0.1:1";
-    let any_port = named.clone().listen_peer_urls([ANY_PORT]);
+    let base_builder = builder(dir.path()).name("a");
+    let fixed_url = "http://127.0.0.1:1";
+    let any_port = base_builder.clone().listen_peer_urls([ANY_PORT]);
     for builder in [
         any_port
             .clone()
-            .initial_cluster([("a", ANY_PORT), ("b", fixed)]),
+            .initial_cluster([("a", ANY_PORT), ("b", fixed_url)]),
         any_port.initial_cluster_state(ClusterState::Existing),
-        named
-            .listen_peer_urls([fixed])
-            .initial_cluster([("a", fixed), ("b", ANY_PORT)]),
+        base_builder
+            .listen_peer_urls([fixed_url])
+            .initial_cluster([("a", fixed_url), ("b", ANY_PORT)]),
     ] {
         let error = builder.start().await.unwrap_err();
         assert!(matches!(error, EmbedError::Config(_)), "{error}");
@@ -113,7 +113,7 @@ async fn peer_port_0_is_rejected_in_a_larger_cluster() {
 async fn a_flag_whose_feature_is_missing_names_the_feature() {
     let backup = tempfile::tempdir().unwrap();
     let backup_flag = format!("--backup-url=file://{}", backup.path().display());
-    for (flags, missing) in [
+    for (flags, missing_feature) in [
         (
             vec![&*backup_flag, "--backup-recipient=none"],
             (!cfg!(feature = "backup")).then_some("`backup` feature"),
@@ -129,10 +129,10 @@ async fn a_flag_whose_feature_is_missing_names_the_feature() {
         let with_flags = flags
             .iter()
             .fold(builder(dir.path()), |builder, flag| builder.flag(*flag));
-        match (with_flags.start().await, missing) {
+        match (with_flags.start().await, missing_feature) {
             (Ok(member), None) => member.stop().await.unwrap(),
             (Err(error), Some(feature)) => assert!(error.to_string().contains(feature), "{error}"),
-            (started, _) => panic!("{flags:?}: {started:?}"),
+            (result, _) => panic!("{flags:?}: {result:?}"),
         }
     }
 }
@@ -174,7 +174,7 @@ mod leaks {
             builder.listen_peer_urls([ANY_PORT])
         });
         let members = join_all(builders.map(start_and_wait)).await;
-        let serving = members.iter().map(async |member| {
+        let sessions = members.iter().map(async |member| {
             let client = connect(member);
             let mut watch = client.watch_prefix("key").await.unwrap();
             client.put("key", "value").await.unwrap();
@@ -182,9 +182,9 @@ mod leaks {
             (client, watch)
         });
         // The members must release everything although their clients are still connected.
-        let clients = join_all(serving).await;
-        for stopped in join_all(members.into_iter().map(Member::stop)).await {
-            stopped.unwrap();
+        let clients = join_all(sessions).await;
+        for result in join_all(members.into_iter().map(Member::stop)).await {
+            result.unwrap();
         }
         drop(clients);
     }
@@ -213,13 +213,13 @@ mod leaks {
             let before = usage();
             start_serve_and_stop(50).await;
             // A thread is still listed for a moment after it has been joined.
-            let released = timeout(DEADLINE, async {
+            let wait_for_release = timeout(TIMEOUT, async {
                 while usage() != before {
                     sleep(Duration::from_millis(20)).await;
                 }
             });
             assert!(
-                released.await.is_ok(),
+                wait_for_release.await.is_ok(),
                 "{:?} before, {:?} after",
                 before,
                 usage()

@@ -97,8 +97,8 @@ pub fn start() -> Result<Option<Listener>, FailpointError> {
     failpoint::install(&*FAILPOINTS);
     let env_var = |name| env::var(name).ok().filter(|value| !value.is_empty());
     if let Some(list) = env_var("GOFAIL_FAILPOINTS") {
-        let set = FAILPOINTS.set_all(&list);
-        set.map_err(|error| FailpointError::Invalid(error.to_string()))?;
+        let result = FAILPOINTS.set_all(&list);
+        result.map_err(|error| FailpointError::Invalid(error.to_string()))?;
     }
     let Some(address) = env_var("GOFAIL_HTTP") else {
         return Ok(None);
@@ -182,8 +182,8 @@ impl Failpoints {
     fn set(&self, name: &str, terms: Option<Terms>) -> Result<bool, SetError> {
         let point = self.points.get(name);
         let point = point.ok_or_else(|| SetError::Unknown(name.into()))?;
-        let before = std::mem::replace(&mut *point.lock(), terms);
-        Ok(before.is_some())
+        let previous_terms = std::mem::replace(&mut *point.lock(), terms);
+        Ok(previous_terms.is_some())
     }
 
     fn set_terms(&self, name: &str, text: &str) -> Result<(), SetError> {
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn names_lists_exactly_the_failpoints_in_the_code() {
+    fn the_names_constant_matches_the_failpoints_in_the_source() {
         let mut names = BTreeSet::new();
         for name in ["node-bin", "kvstore", "raft-node", "transport-http"] {
             let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");

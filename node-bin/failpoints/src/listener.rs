@@ -49,9 +49,9 @@ impl Listener {
             .enable_all()
             .build()?;
         let stop = CancellationToken::new();
-        let stopped = stop.clone();
+        let thread_stop_token = stop.clone();
         let thread = Builder::new().name("failpoints".into()).spawn(move || {
-            runtime.block_on(stopped.run_until_cancelled(accept(listener, failpoints)));
+            runtime.block_on(thread_stop_token.run_until_cancelled(accept(listener, failpoints)));
         })?;
         Ok(Listener {
             stop: Some(stop.drop_guard()),

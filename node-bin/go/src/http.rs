@@ -93,8 +93,8 @@ pub fn redirect<B: From<Bytes>>(path: &str, uri: &Uri) -> Response<B> {
 
 /// Whether the client accepts gzip-encoded responses.
 pub fn accepts_gzip(headers: &HeaderMap) -> bool {
-    let accepted = headers.get_all(header::ACCEPT_ENCODING).into_iter();
-    let texts = accepted.filter_map(|value| value.to_str().ok());
+    let accept_encodings = headers.get_all(header::ACCEPT_ENCODING).into_iter();
+    let texts = accept_encodings.filter_map(|value| value.to_str().ok());
     texts.flat_map(|text| text.split(',')).any(|coding| {
         let (name, weight) = coding.split_once(';').unwrap_or((coding, ""));
         let weight = weight.trim().strip_prefix("q=").map(str::parse::<f32>);

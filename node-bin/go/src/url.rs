@@ -91,21 +91,23 @@ impl FromStr for Url {
 
     fn from_str(text: &str) -> Result<Url, UrlError> {
         let text = text.trim();
-        let syntax = |reason| UrlError::Syntax {
+        let syntax_error = |reason| UrlError::Syntax {
             text: text.into(),
             reason,
         };
         if text.bytes().any(|b| b < 0x20 || b == 0x7f) {
-            return Err(syntax("net/url: invalid control character in URL"));
+            return Err(syntax_error("net/url: invalid control character in URL"));
         }
         let Some((scheme, rest)) = split_scheme(text) else {
             if text.starts_with(':') {
-                return Err(syntax("missing protocol scheme"));
+                return Err(syntax_error("missing protocol scheme"));
             }
             // Go parses a URL without a scheme as a path, whose first segment must not contain a colon.
             let segment = text.split('/').next().unwrap_or_default();
             if segment.contains(':') {
-                return Err(syntax("first path segment in URL cannot contain colon"));
+                return Err(syntax_error(
+                    "first path segment in URL cannot contain colon",
+                ));
             }
             return Err(UrlError::Scheme(text.into()));
         };
@@ -116,12 +118,12 @@ impl FromStr for Url {
         let address = rest.strip_prefix("//").unwrap_or("");
         let (host, path) = address.split_at(address.find('/').unwrap_or(address.len()));
         if host.contains(['?', '#', ' ', '@', '<', '>', '"', '\\']) {
-            return Err(syntax("invalid character in host name"));
+            return Err(syntax_error("invalid character in host name"));
         }
         if scheme.starts_with("http") {
             if let Some((_, port)) = split_host_port(host) {
                 if !port.bytes().all(|b| b.is_ascii_digit()) {
-                    return Err(syntax("invalid port after host"));
+                    return Err(syntax_error("invalid port after host"));
                 }
             } else {
                 return Err(UrlError::HostPort(text.into()));
@@ -190,10 +192,10 @@ mod tests {
             ("unix://127.0.0.5:1456", "unix://127.0.0.5:1456"),
             ("unix:/tmp/etcd.sock", "unix:/tmp/etcd.sock"),
         ];
-        for (text, printed) in cases {
+        for (text, expected) in cases {
             assert_eq!(
                 text.parse::<Url>().map(|u| u.to_string()),
-                Ok(printed.into()),
+                Ok(expected.into()),
                 "{text}"
             );
         }

@@ -189,8 +189,11 @@ mod tests {
             (0, 0, 5, true),
         ] {
             let elapsed = Duration::from_secs(seconds);
-            let forced = needs_commit(headroom_mib << 20, written_mib << 20, elapsed);
-            assert_eq!(forced, expected, "{headroom_mib} {written_mib} {seconds}");
+            let is_forced = needs_commit(headroom_mib << 20, written_mib << 20, elapsed);
+            assert_eq!(
+                is_forced, expected,
+                "{headroom_mib} {written_mib} {seconds}"
+            );
         }
     }
 

@@ -173,13 +173,13 @@ pub fn listen_on(address: &str) -> Result<TcpListener, ListenError> {
 
 fn listen(url: &Url, options: &BindOptions) -> Result<ListeningSocket, ListenError> {
     let address = url.address();
-    let (network, bound) = if url.is_unix() {
+    let (network, bind_result) = if url.is_unix() {
         let socket = UnixSocket::bind(address.as_ref());
         ("unix", socket.map(ListeningSocket::Unix))
     } else {
         ("tcp", bind(address, options).map(ListeningSocket::Tcp))
     };
-    bound.map_err(|source| ListenError {
+    bind_result.map_err(|source| ListenError {
         network,
         address: address.to_owned(),
         source,
@@ -283,8 +283,8 @@ mod tests {
     /// Whether a connection to `port` of this loopback address is accepted.
     async fn accepts(listener: &TcpListener, loopback: IpAddr) -> bool {
         let port = listener.local_addr().unwrap().port();
-        let connected = TcpStream::connect((loopback, port)).await.is_ok();
-        connected && listener.accept().await.is_ok()
+        let is_connected = TcpStream::connect((loopback, port)).await.is_ok();
+        is_connected && listener.accept().await.is_ok()
     }
 
     const IPV4: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);

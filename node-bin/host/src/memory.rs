@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ram_counts_if_it_is_less_than_the_limit() {
+    fn total_ram_is_the_limit_if_it_is_below_the_cgroup_limit() {
         let ram = ("../../../proc/meminfo", "MemTotal:   2 kB\nMemFree:   1 kB");
         for (max, expected) in [("max", 2048), ("5000", 2048), ("500", 500)] {
             let files = [("memory.max", max), ram];

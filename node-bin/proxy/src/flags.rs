@@ -111,14 +111,14 @@ impl MemberFlags {
         let config = node_config::embedded(&flags, &mut notes);
         let config = config.map_err(|error| ProxyError::Flag(error.to_string()))?;
         notes.retain(|note| !matches!(note, Note::SharedPort | Note::DefaultName(_)));
-        notes.iter().for_each(log::note);
+        notes.iter().for_each(log::log_note);
         Ok(config)
     }
 }
 
 /// Logs that a flag has no effect, in the same format as the server.
 pub(crate) fn log_ignored(name: &'static str, reason: &'static str) {
-    log::note(&Note::Ignored { name, reason });
+    log::log_note(&Note::Ignored { name, reason });
 }
 
 impl FromArgMatches for MemberFlags {

@@ -161,7 +161,7 @@ impl GrpcProxy {
         let proxy = Arc::new(self.build_proxy(metrics)?);
 
         let listener = listen_on(&self.listen_addr)?;
-        let shares =
+        let connection_limits =
             ConnectionShares::current().map_err(|error| ProxyError::Start(error.to_string()))?;
         let in_flight = InFlight::new(InFlightOptions::default(), &recorder);
         let serve_port = |listener, router, security, connections| {
@@ -185,7 +185,12 @@ impl GrpcProxy {
             let probes = Router::new().fallback(move |request| proxy.clone().handle_probe(request));
             let listener = listen_on(url.address())?;
             tracing::info!(address = url.address(), "gRPC proxy listening for metrics");
-            tokio::spawn(serve_port(listener, probes, security, shares.monitoring));
+            tokio::spawn(serve_port(
+                listener,
+                probes,
+                security,
+                connection_limits.monitoring,
+            ));
         }
         let rpc_proxy = Arc::clone(&proxy);
         let router =
@@ -196,9 +201,9 @@ impl GrpcProxy {
         tracing::info!(address, "started gRPC proxy");
         notify_ready();
         tokio::select! {
-            () = serve_port(listener, router, security, shares.clients) => {}
+            () = serve_port(listener, router, security, connection_limits.clients) => {}
             () = members::auto_sync(&proxy.cluster, self.endpoints_auto_sync_interval) => {}
-            () = proxy.advertised.register(&proxy.cluster) => {}
+            () = proxy.advertisement.register(&proxy.cluster) => {}
         }
         Ok(())
     }
@@ -240,7 +245,7 @@ impl GrpcProxy {
         Ok(Proxy {
             cluster: cluster.with_retry_timeout(RETRY_TIMEOUT),
             hub: Hub::new(namespace.clone(), &recorder),
-            advertised: self.advertised(&namespace)?,
+            advertisement: self.build_advertisement(&namespace)?,
             request_bytes_max: self.max_recv_bytes.max(REQUEST_BYTES_MIN),
             namespace,
             http,
@@ -249,7 +254,7 @@ impl GrpcProxy {
         })
     }
 
-    fn advertised(&self, namespace: &Namespace) -> Result<Advertisement, ProxyError> {
+    fn build_advertisement(&self, namespace: &Namespace) -> Result<Advertisement, ProxyError> {
         let url = self.advertise_client_url.clone();
         let ttl = self.resolver_ttl;
         if self.resolver_prefix.is_empty() {
@@ -275,7 +280,7 @@ struct Proxy {
     hub: Arc<Hub>,
     namespace: Namespace,
     /// How the proxy appears in member lists. The URL is empty if clients see the real members.
-    advertised: Advertisement,
+    advertisement: Advertisement,
     request_bytes_max: usize,
     /// Fetches metrics from [`Proxy::scrape_url`]. Members without TLS serve metrics only over HTTP/1.1.
     http: HttpClient,
@@ -291,7 +296,7 @@ impl Proxy {
         }
         let response = async {
             let rpc = IncomingRpc::new(request, self.request_bytes_max)?;
-            let deadline = rpc.caller.deadline();
+            let deadline = rpc.context.deadline();
             let messages = run_until_deadline(deadline, pin!(self.start_rpc(rpc))).await??;
             Ok(respond(messages, deadline))
         };
@@ -301,10 +306,10 @@ impl Proxy {
     async fn start_rpc(&self, mut rpc: IncomingRpc) -> Result<Messages, Status> {
         match &*rpc.path {
             WatchRequest::PATH => Ok(watch::serve(&self.cluster, &self.hub, &self.namespace, rpc)),
-            MemberListRequest::PATH if !self.advertised.url.is_empty() => {
+            MemberListRequest::PATH if !self.advertisement.url.is_empty() => {
                 rpc.requests.next().await?;
                 let members = self
-                    .advertised
+                    .advertisement
                     .list(&self.cluster)
                     .await
                     .map_err(to_status)?;

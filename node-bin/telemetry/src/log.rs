@@ -5,7 +5,7 @@
 //!
 //! Invariant: each line is emitted in a single write.
 
-mod announce;
+mod config_notes;
 mod layer;
 mod line;
 mod output;
@@ -22,7 +22,7 @@ use std::{
 
 use tracing_subscriber::{layer::SubscriberExt, registry};
 
-pub use self::announce::{announce, note, report, warn_about_config_file};
+pub use self::config_notes::{announce, log_note, report, warn_about_config_file};
 #[doc(hidden)]
 pub use self::layer::mark_exiting;
 pub use self::sampler::Sampler;

@@ -7,7 +7,7 @@
 #[doc(hidden)]
 pub mod chores;
 mod counters;
-// For the crates of the server only.
+// For use by the server's crates only.
 #[doc(hidden)]
 pub mod declared;
 mod exporters;
@@ -29,7 +29,7 @@ use transport_http::StaleSeries;
 
 pub use self::server::{HealthCheck, RequestKind, ServerMetrics};
 use self::{
-    counters::{Counters, CountingRecorder},
+    counters::{Counters, ShardedRecorder},
     exporters::Exporters,
 };
 
@@ -79,7 +79,7 @@ impl Metrics {
         let counters = Arc::<Counters>::default();
         let high_cardinality = exporter.high_cardinality.handle();
         let snapshot_rpcs = exporter.snapshot_rpcs.handle();
-        let recorder = CountingRecorder {
+        let recorder = ShardedRecorder {
             exporter,
             counters: counters.clone(),
         };

@@ -104,17 +104,17 @@ async fn cpu(
     let response = spawn_blocking(move || {
         let recording = recording::record(duration, fallback_dir.as_deref(), &cancel_rx);
         recording.map_or_else(
-            |reason| error_response(&reason),
+            |cause| error_response(&cause),
             |recording| profile_response(&recording),
         )
     });
     response
         .await
-        .unwrap_or_else(|reason| error_response(&reason))
+        .unwrap_or_else(|cause| error_response(&cause))
 }
 
-fn error_response(reason: &dyn std::error::Error) -> Response {
-    let text = format!("Could not enable CPU profiling: {reason}");
+fn error_response(cause: &dyn std::error::Error) -> Response {
+    let text = format!("Could not enable CPU profiling: {cause}");
     error(StatusCode::INTERNAL_SERVER_ERROR, &text)
 }
 
@@ -129,6 +129,6 @@ fn profile_response(recording: &Recording) -> Response {
                 .insert(header::CONTENT_DISPOSITION, disposition);
             response
         }
-        Err(reason) => error_response(&reason),
+        Err(cause) => error_response(&cause),
     }
 }

@@ -38,16 +38,16 @@ pub(crate) fn redact_variable(assignment: &str) -> String {
 
 /// Redacts `NAME=PASSWORD`, as well as secrets that users pass to the backup flags by mistake: a private key, or
 /// credentials in the URL.
-fn redact(word: &str) -> &str {
+fn redact(arg: &str) -> &str {
     // An abstract Unix socket address also contains `@`, but has no user name before it.
-    let user = word
+    let user = arg
         .split_once("://")
         .and_then(|(_, rest)| rest.split_once('@'));
     let is_secret = user
         .is_some_and(|(user, _)| user.contains(':') || !(user.is_empty() || user.contains('/')))
-        || word.to_ascii_uppercase().contains("AGE-SECRET-KEY-")
-        || (word.split_once('=')).is_some_and(|(name, value)| has_password(name, value));
-    if is_secret { REDACTED } else { word }
+        || arg.to_ascii_uppercase().contains("AGE-SECRET-KEY-")
+        || (arg.split_once('=')).is_some_and(|(name, value)| has_password(name, value));
+    if is_secret { REDACTED } else { arg }
 }
 
 /// Whether a flag or variable holds a password. This includes unrecognised names such as `ETCD_ROOT_PASSWORD`.

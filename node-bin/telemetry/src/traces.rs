@@ -33,7 +33,7 @@ use tonic::Code;
 use self::{
     context::Parent,
     exporter::SpanQueue,
-    steps::{number, text},
+    steps::{int_attribute, string_attribute},
 };
 pub use self::{
     exporter::Exporter,
@@ -136,15 +136,15 @@ impl CallSpan {
         let name = self.path.trim_start_matches('/');
         let (service, method) = name.split_once('/').unwrap_or((name, ""));
         let attributes = vec![
-            text("rpc.system", b"grpc"),
-            text("rpc.service", service.as_bytes()),
-            text("rpc.method", method.as_bytes()),
-            text(
+            string_attribute("rpc.system", b"grpc"),
+            string_attribute("rpc.service", service.as_bytes()),
+            string_attribute("rpc.method", method.as_bytes()),
+            string_attribute(
                 "net.sock.peer.addr",
                 self.remote.ip().to_string().as_bytes(),
             ),
-            number("net.sock.peer.port", self.remote.port().into()),
-            number("rpc.grpc.status_code", code as i64),
+            int_attribute("net.sock.peer.port", self.remote.port().into()),
+            int_attribute("rpc.grpc.status_code", code as i64),
         ];
         let error_status = error.filter(|_| is_server_error(code)).map(|error| Status {
             message: error.to_string(),

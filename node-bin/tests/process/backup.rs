@@ -59,8 +59,8 @@ fn member_with_snapshot() -> (MemberProcess, PathBuf, tempfile::TempDir) {
 
 #[test]
 fn a_cluster_of_three_is_restored_from_a_snapshot_of_one_member() {
-    let (old, snapshot, dir) = member_with_snapshot();
-    let expected = hash_kv(&old, 0);
+    let (source_member, snapshot, dir) = member_with_snapshot();
+    let expected = hash_kv(&source_member, 0);
     let output = tool_output(&["hashkv", path_str(&snapshot), "--write-out=json"]);
     let output: Value = serde_json::from_str(&output).unwrap();
     assert_eq!(output["hash"], expected.hash);
@@ -71,8 +71,8 @@ fn a_cluster_of_three_is_restored_from_a_snapshot_of_one_member() {
         (&output["revision"], &output["totalKey"]),
         (&51.into(), &20.into())
     );
-    old.put("after", "the snapshot").unwrap();
-    drop(old);
+    source_member.put("after", "the snapshot").unwrap();
+    drop(source_member);
 
     let cluster = Cluster::new(3, &[]);
     for (index, ports) in cluster.ports.iter().enumerate() {
@@ -101,13 +101,13 @@ fn a_cluster_of_three_is_restored_from_a_snapshot_of_one_member() {
 
 #[test]
 fn a_restore_can_bump_the_revision_and_mark_it_compacted() {
-    let (old, snapshot, dir) = member_with_snapshot();
-    drop(old);
+    let (source_member, snapshot, dir) = member_with_snapshot();
+    drop(source_member);
     let ports = Ports::free();
     let peer = url(ports.peer);
     let data_dir = dir.path().join("new");
-    let cluster = format!("--initial-cluster=m={peer}");
-    let advertised = format!("--initial-advertise-peer-urls={peer}");
+    let cluster_flag = format!("--initial-cluster=m={peer}");
+    let advertise_flag = format!("--initial-advertise-peer-urls={peer}");
     let data_flag = format!("--data-dir={}", data_dir.display());
     let wal_flag = format!("--wal-dir={}", dir.path().join("log/wal").display());
     let restore = [
@@ -115,8 +115,8 @@ fn a_restore_can_bump_the_revision_and_mark_it_compacted() {
         "restore",
         path_str(&snapshot),
         "--name=m",
-        &cluster,
-        &advertised,
+        &cluster_flag,
+        &advertise_flag,
         &data_flag,
         &wal_flag,
         "--initial-memory-map-size=1000",
@@ -209,8 +209,8 @@ fn an_interrupted_save_leaves_no_file() {
 
 #[test]
 fn an_incomplete_snapshot_is_rejected() {
-    let (old, snapshot, dir) = member_with_snapshot();
-    drop(old);
+    let (source_member, snapshot, dir) = member_with_snapshot();
+    drop(source_member);
     let data_dir = dir.path().join("default.etcd");
     let data_flag = format!("--data-dir={}", data_dir.display());
     let restore =

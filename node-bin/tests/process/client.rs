@@ -85,7 +85,7 @@ pub(crate) async fn enable_auth(client: &Client) {
 
 /// Returns a client that is connected to the first port. If it were given all endpoints from the start, it might
 /// connect to one that responds sooner.
-pub(crate) async fn connected_to_first(ports: &[u16]) -> Client {
+pub(crate) async fn client_connected_to_first(ports: &[u16]) -> Client {
     let client = client([ports[0]]);
     client.call(StatusRequest {}).await.unwrap();
     let all_endpoints = config(ports.iter().copied()).endpoints;
@@ -99,8 +99,8 @@ async fn requests_and_renewals_fail_over_from_a_hung_member() {
     let mut members = cluster.start_leader_first();
     members.reverse();
     let ports = ports(&members);
-    let lease_client = connected_to_first(&ports).await;
-    let timeout_client = connected_to_first(&ports).await;
+    let lease_client = client_connected_to_first(&ports).await;
+    let timeout_client = client_connected_to_first(&ports).await;
     let (mut proxy, proxy_client) =
         start_grpc_proxy(&ports[..1], &["--endpoints-auto-sync-interval=100ms"]);
     let lease = lease_client.lease(24).await.unwrap();
@@ -131,14 +131,15 @@ async fn requests_and_renewals_fail_over_from_a_hung_member() {
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_that_need_a_leader_fail_over_from_a_leaderless_member() {
     let cluster = Cluster::new(2, &[]);
-    let data = tempfile::tempdir().unwrap();
+    let data_dir = tempfile::tempdir().unwrap();
     let mut leaderless = cluster.start();
     leaderless.pop();
     let has_leader = || leaderless[0].metric("etcd_server_has_leader") != Some(0.0);
     eventually("without a leader", || !has_leader());
-    let healthy = MemberProcess::start_single(data.path(), &[]);
-    let client_for_both =
-        async || connected_to_first(&[leaderless[0].ports.client, healthy.ports.client]).await;
+    let healthy = MemberProcess::start_single(data_dir.path(), &[]);
+    let client_for_both = async || {
+        client_connected_to_first(&[leaderless[0].ports.client, healthy.ports.client]).await
+    };
     assert_eq!(
         client_for_both()
             .await
@@ -187,7 +188,7 @@ pub(crate) fn lossy_relay(target_port: u16) -> (Relay, Arc<AtomicBool>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_lost_response_a_read_is_retried_but_a_write_is_not() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let (relay, drop_response) = lossy_relay(member.ports.client);
     let client = client([relay.port]);
     client.put("k", "1").await.unwrap();
@@ -212,8 +213,8 @@ async fn a_login_and_a_watch_survive_enabling_auth_and_a_restart() {
     assert_eq!(next_events(&mut watch).await, ["k=1"]);
     drop(members);
     let _member = cluster.restart(0);
-    let other = Client::new(config.clone()).unwrap();
-    other.put("k", "2").await.unwrap();
+    let other_client = Client::new(config.clone()).unwrap();
+    other_client.put("k", "2").await.unwrap();
     assert_eq!(next_events(&mut watch).await, ["k=2"]);
     config.user = Some(User::new("root", "wrong"));
     let result = Client::new(config).unwrap().get("k").await;
@@ -222,11 +223,11 @@ async fn a_login_and_a_watch_survive_enabling_auth_and_a_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_watches_do_not_block_other_requests() {
-    let member = MemberProcess::fresh(&["--max-concurrent-streams=4"]);
+    let member = MemberProcess::start_in_temp_dir(&["--max-concurrent-streams=4"]);
     let client = client([member.ports.client]);
-    let mut unread = Vec::new();
+    let mut unread_watches = Vec::new();
     for _ in 0..7 {
-        unread.push(client.watch_prefix("k").await.unwrap());
+        unread_watches.push(client.watch_prefix("k").await.unwrap());
     }
     for _ in 0..4 {
         client.put("k", vec![b'v'; 1 << 20]).await.unwrap();
@@ -236,7 +237,7 @@ async fn unread_watches_do_not_block_other_requests() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn election_candidates_win_in_order_and_detect_lost_leadership() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let client = client([member.ports.client]);
     let mut observer = client.observe("e");
     let mut winner = async || observer.next().await.unwrap().1.value;
@@ -264,12 +265,12 @@ async fn election_candidates_win_in_order_and_detect_lost_leadership() {
 async fn a_lease_and_a_write_through_the_proxy_wait_for_a_member_that_is_down() {
     let cluster = Cluster::new(1, &[]);
     let members = cluster.start();
-    let direct = client(ports(&members));
+    let direct_client = client(ports(&members));
     let (_proxy, proxy_client) = start_grpc_proxy(&ports(&members), &[]);
     drop(members);
     let deadline = ("grpc-timeout".parse().unwrap(), "30S".parse().unwrap());
     let proxy_client = proxy_client.with_metadata([deadline].into_iter().collect());
-    let lease = tokio::spawn(async move { direct.lease(6).await });
+    let lease = tokio::spawn(async move { direct_client.lease(6).await });
     let put = tokio::spawn(async move { proxy_client.put("k", "v").await });
     // The outage has to outlast both the lease's TTL and the proxy's dial timeout.
     sleep(Duration::from_secs(6)).await;
@@ -281,15 +282,15 @@ async fn a_lease_and_a_write_through_the_proxy_wait_for_a_member_that_is_down() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn renewals_at_one_endpoint_share_a_stream_that_closes_cleanly() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let (_proxy, proxy_client) = start_grpc_proxy(&[member.ports.client], &[]);
-    let direct = client([member.ports.client]);
+    let direct_client = client([member.ports.client]);
     let count = |name: &str, extra_labels: &str| {
         let series =
             format!("grpc_server_{name}_total{{grpc_method=\"LeaseKeepAlive\"{extra_labels}}}");
         testkit::scrape::sum(&get(member.ports.metrics, "/metrics").1, &series)
     };
-    let leases = tokio::try_join!(direct.lease(15), proxy_client.lease(15)).unwrap();
+    let leases = tokio::try_join!(direct_client.lease(15), proxy_client.lease(15)).unwrap();
     eventually("renewed twice", || count("msg_sent", "") >= Some(4.0));
     assert_eq!(count("started", ""), Some(2.0));
     drop(leases);
@@ -301,7 +302,7 @@ async fn renewals_at_one_endpoint_share_a_stream_that_closes_cleanly() {
 async fn slow_and_overlapping_renewals_use_the_open_stream_if_no_other_can_open() {
     static IS_DRAINING: AtomicBool = AtomicBool::new(false);
     static HAS_HEDGED: AtomicBool = AtomicBool::new(false);
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let gate = async |step: Step<'_>| {
         if matches!(step, Step::Connect) && IS_DRAINING.load(SeqCst) {
             HAS_HEDGED.store(true, SeqCst);

@@ -8,7 +8,7 @@ use kvstore::pb::etcdserverpb::LeaseLeasesRequest;
 use node_client::Client;
 use tokio::time::timeout;
 
-use crate::{client::next_events, client_tasks::client_and_member, member::WAIT_TIMEOUT};
+use crate::{client::next_events, client_operations::client_and_member, member::WAIT_TIMEOUT};
 
 const TTL: i64 = 3600;
 
@@ -26,7 +26,7 @@ async fn poll_at_most<T>(mut polls: usize, future: impl Future<Output = T>) -> O
     .await
 }
 
-async fn assert_becomes_free(client: &Client) {
+async fn assert_lock_becomes_free(client: &Client) {
     let next = timeout(WAIT_TIMEOUT, client.lock("l", TTL)).await;
     next.expect("a key is left").unwrap().leave().await.unwrap();
 }
@@ -42,7 +42,7 @@ async fn a_lock_that_is_dropped_while_it_waits_leaves_the_queue() {
     }
     drop(client.contend("l", "", TTL).await.unwrap());
     lock.leave().await.unwrap();
-    assert_becomes_free(&client).await;
+    assert_lock_becomes_free(&client).await;
     let leases = client.call(LeaseLeasesRequest {}).await.unwrap().leases;
     assert_eq!(leases, []);
 }
@@ -60,7 +60,7 @@ async fn cancelling_a_lock_attempt_at_any_step_leaves_the_lock_free() {
                 lock.unwrap().leave().await.unwrap();
                 break;
             }
-            assert_becomes_free(&client).await;
+            assert_lock_becomes_free(&client).await;
         }
     }
 }
@@ -71,7 +71,7 @@ async fn a_cancelled_unlock_completes_in_the_background() {
     let lock = client.lock("l", TTL).await.unwrap();
     // The runtime has one thread, so the request is dropped before the connection's task can send it.
     assert!(lock.leave().now_or_never().is_none());
-    assert_becomes_free(&client).await;
+    assert_lock_becomes_free(&client).await;
 }
 
 #[tokio::test]
@@ -91,18 +91,18 @@ async fn watch_and_list_are_cancel_safe() {
         client.put(key, "").await.unwrap();
     }
     let mut pages = client.pages("k", 1);
-    let mut listed = Vec::new();
-    let mut watched = Vec::new();
+    let mut listed_kvs = Vec::new();
+    let mut watched_kvs = Vec::new();
     for polls in (1..20).cycle() {
-        if listed.len() < 3
+        if listed_kvs.len() < 3
             && let Some(page) = poll_at_most(polls, pages.next()).await
         {
-            listed.extend(page.unwrap().unwrap());
+            listed_kvs.extend(page.unwrap().unwrap());
         }
-        if watched.len() < 3
+        if watched_kvs.len() < 3
             && let Some(response) = poll_at_most(polls, watch.next()).await
         {
-            watched.extend(
+            watched_kvs.extend(
                 response
                     .unwrap()
                     .events
@@ -110,10 +110,10 @@ async fn watch_and_list_are_cancel_safe() {
                     .filter_map(|event| event.kv),
             );
         }
-        if listed.len() >= 3 && watched.len() >= 3 {
+        if listed_kvs.len() >= 3 && watched_kvs.len() >= 3 {
             break;
         }
     }
-    assert_eq!(listed, client.get_prefix("k").await.unwrap());
-    assert_eq!(watched, listed);
+    assert_eq!(listed_kvs, client.get_prefix("k").await.unwrap());
+    assert_eq!(watched_kvs, listed_kvs);
 }

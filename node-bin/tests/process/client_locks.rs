@@ -13,10 +13,10 @@ use tokio::time::timeout;
 
 use crate::{
     client::{
-        client, client_for_user, config, connected_to_first, enable_auth, lossy_relay, ports,
-        wait_for_retries,
+        client, client_connected_to_first, client_for_user, config, enable_auth, lossy_relay,
+        ports, wait_for_retries,
     },
-    client_tasks::{client_and_member, compact},
+    client_operations::{client_and_member, compact},
     cluster::Cluster,
     member::WAIT_TIMEOUT,
 };
@@ -28,7 +28,7 @@ async fn assert_pending(future: impl Future) {
     assert!(timeout(SHORT_WAIT, future).await.is_err());
 }
 
-async fn assert_becomes_free(client: &Client, name: &'static str) {
+async fn assert_lock_becomes_free(client: &Client, name: &'static str) {
     let next = timeout(WAIT_TIMEOUT, client.lock(name, TTL)).await;
     drop(next.expect("a key is left").unwrap());
 }
@@ -51,8 +51,8 @@ async fn lock_cleanup_survives_an_outage() {
     let retries = move || wait_for_retries(port, Duration::from_millis(5500));
     tokio::task::spawn_blocking(retries).await.unwrap();
     let _member = cluster.restart(0);
-    assert_becomes_free(&long_timeout_client, "held").await;
-    assert_becomes_free(&long_timeout_client, "waiting").await;
+    assert_lock_becomes_free(&long_timeout_client, "held").await;
+    assert_lock_becomes_free(&long_timeout_client, "waiting").await;
 }
 
 #[tokio::test]
@@ -74,30 +74,30 @@ async fn lock_cleanup_and_loss_detection_fail_over_from_a_hung_member() {
     };
     let released_lock = acquire("left").await;
     let revoked_lock = acquire("revoked").await;
-    let mut lost = pin!(revoked_lock.lost());
-    assert_pending(&mut lost).await;
+    let mut lock_lost = pin!(revoked_lock.lost());
+    assert_pending(&mut lock_lost).await;
     members[0].signal(Signal::STOP);
     assert!(released_lock.leave().now_or_never().is_none());
-    let other = client([ports[2]]);
+    let other_client = client([ports[2]]);
     let id = revoked_lock.key().lease;
-    other.call(LeaseRevokeRequest { id }).await.unwrap();
-    timeout(WAIT_TIMEOUT, lost).await.unwrap();
-    assert_becomes_free(&other, "left").await;
+    other_client.call(LeaseRevokeRequest { id }).await.unwrap();
+    timeout(WAIT_TIMEOUT, lock_lost).await.unwrap();
+    assert_lock_becomes_free(&other_client, "left").await;
 }
 
 #[tokio::test]
 async fn a_lock_is_acquired_despite_a_leader_change() {
     let cluster = Cluster::new(3, &[]);
     let mut members = cluster.start_leader_first();
-    let client = connected_to_first(&ports(&members[1..])).await;
+    let client = client_connected_to_first(&ports(&members[1..])).await;
     // The follower forwards the first proposal to the dead leader.
     members.remove(0);
-    assert_becomes_free(&client.with_timeout(Duration::from_secs(2)), "l").await;
+    assert_lock_becomes_free(&client.with_timeout(Duration::from_secs(2)), "l").await;
 }
 
 #[tokio::test]
 async fn a_lock_is_acquired_only_once_if_a_response_is_lost() {
-    let (direct, member) = client_and_member();
+    let (direct_client, member) = client_and_member();
     let (relay, drop_response) = lossy_relay(member.ports.client);
     let client = client([relay.port]);
     // Each round drops the response to a later step.
@@ -113,7 +113,7 @@ async fn a_lock_is_acquired_only_once_if_a_response_is_lost() {
         });
         let lock = result.await.unwrap().unwrap();
         drop_response.store(false, SeqCst);
-        let queue = direct.get_prefix("l/").await.unwrap();
+        let queue = direct_client.get_prefix("l/").await.unwrap();
         assert!(matches!(&queue[..], [only] if only.key == lock.key().key));
         lock.leave().await.unwrap();
         if polls <= step {
@@ -143,11 +143,11 @@ async fn a_waiter_does_not_hold_the_lock() {
     let client = client.with_namespace("n/");
     let first = client.contend("l", "", TTL).await.unwrap();
     let second = client.contend("l", "", TTL).await.unwrap();
-    let holds = async |lock| client.txn().if_held(lock).commit().await.unwrap().succeeded;
+    let holds_lock = async |lock| client.txn().if_held(lock).commit().await.unwrap().succeeded;
     assert_pending(second.acquire()).await;
-    assert!(holds(&first).await && !holds(&second).await);
+    assert!(holds_lock(&first).await && !holds_lock(&second).await);
     client.delete(first.key().key.clone()).await.unwrap();
-    assert!(!holds(&first).await && holds(&second).await);
+    assert!(!holds_lock(&first).await && holds_lock(&second).await);
 }
 
 #[tokio::test]
@@ -176,10 +176,10 @@ async fn a_holder_without_permission_detects_that_its_key_is_deleted() {
     root.call(AuthUserRevokeRoleRequest { name, role })
         .await
         .unwrap();
-    let mut lost = pin!(lock.lost());
-    assert_pending(&mut lost).await;
+    let mut lock_lost = pin!(lock.lost());
+    assert_pending(&mut lock_lost).await;
     root.delete(lock.key().key.clone()).await.unwrap();
-    timeout(WAIT_TIMEOUT, lost).await.unwrap();
+    timeout(WAIT_TIMEOUT, lock_lost).await.unwrap();
 }
 
 #[tokio::test]

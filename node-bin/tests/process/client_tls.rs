@@ -115,14 +115,14 @@ fn one_port_serves_http_1_1_and_http_2_over_tls() {
     let authority = files.path("ca.pem").display().to_string();
     for (argument, version) in [("--http1.1", "1.1"), ("--http2", "2"), ("--no-alpn", "1.1")] {
         let arguments = [argument, "--cacert", &authority];
-        let healthy = CurlResponse {
+        let healthy_response = CurlResponse {
             status: 200,
             version: version.into(),
             body: "{\"health\":\"true\",\"reason\":\"\"}".into(),
         };
         assert_eq!(
             curl.request(&server.url("/health"), &arguments),
-            Ok(healthy)
+            Ok(healthy_response)
         );
     }
     let metrics = format!("https://127.0.0.1:{}/metrics", server.member.ports.metrics);
@@ -173,9 +173,9 @@ fn revoked_certificates_and_disallowed_host_names_are_rejected() {
             },
         )
     };
-    let good = client(8, &["a.example"]);
-    let revoked = client(9, &["a.example"]);
-    let other = client(10, &["b.example"]);
+    let valid_cert = client(8, &["a.example"]);
+    let revoked_cert = client(9, &["a.example"]);
+    let wrong_host_cert = client(10, &["b.example"]);
     let mut flags = mutual_tls_flags(&files);
     let (_, der) = authority.revoke(&[9]);
     flags.push(flag("client-crl-file", &files.write("crl", der)));
@@ -184,9 +184,9 @@ fn revoked_certificates_and_disallowed_host_names_are_rejected() {
     let request = |files: &TlsFiles| {
         curl.request(&server.url("/health"), &as_strs(&certificate_flags(files)))
     };
-    assert_eq!(request(&good).unwrap().status, 200);
-    assert!(request(&revoked).is_err());
-    assert!(request(&other).is_err());
+    assert_eq!(request(&valid_cert).unwrap().status, 200);
+    assert!(request(&revoked_cert).is_err());
+    assert!(request(&wrong_host_cert).is_err());
 }
 
 #[test]
@@ -194,13 +194,13 @@ fn revoked_certificates_and_disallowed_host_names_are_rejected() {
 fn the_json_gateway_does_not_authenticate_users_by_certificate() {
     let curl = Curl::find();
     let authority = Authority::new("ca");
-    let named = TlsFiles::new(&authority, LEAF);
+    let cert_with_cn = TlsFiles::new(&authority, LEAF);
     let leaf = Leaf {
         common_name: "",
         ..LEAF
     };
-    let unnamed = TlsFiles::new(&authority, leaf);
-    let mut flags = mutual_tls_flags(&named);
+    let cert_without_cn = TlsFiles::new(&authority, leaf);
+    let mut flags = mutual_tls_flags(&cert_with_cn);
     flags.push("--client-cert-auth".into());
     let server = TlsMember::start(&flags);
     let post = |client: &TlsFiles, path: &str, body| {
@@ -214,19 +214,19 @@ fn the_json_gateway_does_not_authenticate_users_by_certificate() {
         ("/v3/auth/user/grant", r#"{"user":"root","role":"root"}"#),
         ("/v3/auth/enable", "{}"),
     ] {
-        assert_eq!(post(&named, path, body).0, 200, "{path}");
+        assert_eq!(post(&cert_with_cn, path, body).0, 200, "{path}");
     }
     let range = |client| post(client, "/v3/kv/range", r#"{"key":"YQ=="}"#);
-    let (status, text) = range(&named);
+    let (status, text) = range(&cert_with_cn);
     assert!(
         status == 400 && text.starts_with("CommonName of client"),
         "{text}"
     );
     let rejection = r#"{"code":3,"message":"etcdserver: user name is empty"}"#;
-    assert_eq!(range(&unnamed), (400, rejection.into()));
+    assert_eq!(range(&cert_without_cn), (400, rejection.into()));
     let version = curl.request(
         &server.url("/version"),
-        &as_strs(&certificate_flags(&named)),
+        &as_strs(&certificate_flags(&cert_with_cn)),
     );
     assert_eq!(version.unwrap().status, 200);
 }
@@ -242,20 +242,20 @@ fn etcdctl_works_over_tls_across_certificate_rotation() {
     flags.push("--client-cert-auth".into());
     let server = TlsMember::start(&flags);
     let run = |client: &TlsFiles, command: &[&str]| server.run(&etcdctl, client, command);
-    let old = TlsFiles::new(&old_ca, LEAF);
-    let new = TlsFiles::new(&new_ca, LEAF);
-    assert_eq!(run(&old, &["put", "a", "1"]), Ok("OK\n".into()));
-    assert_eq!(run(&old, &["get", "a"]), Ok("a\n1\n".into()));
-    assert!(run(&new, &["get", "a"]).is_err());
+    let old_cert = TlsFiles::new(&old_ca, LEAF);
+    let new_cert = TlsFiles::new(&new_ca, LEAF);
+    assert_eq!(run(&old_cert, &["put", "a", "1"]), Ok("OK\n".into()));
+    assert_eq!(run(&old_cert, &["get", "a"]), Ok("a\n1\n".into()));
+    assert!(run(&new_cert, &["get", "a"]).is_err());
     // A truncated file does not replace the certificate in use.
     let key = fs::read(files.path("key.pem")).unwrap();
     files.write("key.pem", &key[..key.len() / 2]);
-    assert_eq!(run(&old, &["put", "a", "2"]), Ok("OK\n".into()));
+    assert_eq!(run(&old_cert, &["put", "a", "2"]), Ok("OK\n".into()));
     files.replace(&new_ca, LEAF);
     eventually("reloaded", || {
-        run(&new, &["get", "a"]) == Ok("a\n2\n".into())
+        run(&new_cert, &["get", "a"]) == Ok("a\n2\n".into())
     });
-    assert!(run(&old, &["get", "a"]).is_err());
+    assert!(run(&old_cert, &["get", "a"]).is_err());
 }
 
 #[test]
@@ -315,10 +315,10 @@ fn auto_tls_generates_and_stores_a_certificate_at_startup() {
 #[test]
 fn clients_with_the_wrong_scheme_are_logged() {
     let server = TlsMember::start(&["--auto-tls".into()]);
-    let plain = MemberProcess::fresh(&[]);
+    let plaintext_member = MemberProcess::start_in_temp_dir(&[]);
     let cases = [
         (server.member, &b"GET / HTTP/1.1\r\n\r\n"[..], "uses http,"),
-        (plain, &[0x16, 3, 1, 2, 0, 1, 0], "uses https,"),
+        (plaintext_member, &[0x16, 3, 1, 2, 0, 1, 0], "uses https,"),
     ];
     for (mut member, bytes, text) in cases {
         let mut socket = TcpStream::connect(("127.0.0.1", member.ports.client)).unwrap();

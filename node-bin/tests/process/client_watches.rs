@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use crate::{
     client::{client, config, next_events, ports},
-    client_tasks::{client_and_member, compact},
+    client_operations::{client_and_member, compact},
     cluster::Cluster,
     member::{MemberProcess, WAIT_TIMEOUT},
 };
@@ -20,7 +20,7 @@ fn watch_from(client: &Client, start_revision: i64) -> Watch {
     Watch::new(client, request)
 }
 
-async fn divergence(watch: &mut Watch) -> String {
+async fn expect_divergence(watch: &mut Watch) -> String {
     match timeout(WAIT_TIMEOUT, watch.next()).await.unwrap() {
         Err(Error::Diverged(cause)) => cause,
         other => panic!("{other:?}"),
@@ -39,45 +39,45 @@ async fn a_watch_fails_permanently_if_the_revision_goes_backwards() {
     drop(members);
     std::fs::remove_dir_all(cluster.default_data_dir(0)).unwrap();
     let _members = cluster.start();
-    let cause = divergence(&mut watch).await;
+    let cause = expect_divergence(&mut watch).await;
     assert!(cause.contains(&format!("from {revision} to 1")), "{cause}");
     etcd_style_watch.pause();
     etcd_style_watch.created().await.unwrap();
     for value in ["skipped", "new"] {
         client.put("k", value).await.unwrap();
     }
-    assert_eq!(divergence(&mut watch).await, cause);
+    assert_eq!(expect_divergence(&mut watch).await, cause);
     assert_eq!(next_events(&mut etcd_style_watch).await, ["k=new"]);
 }
 
 #[tokio::test]
-async fn a_watch_fails_at_another_cluster() {
+async fn a_watch_fails_when_it_resumes_on_a_different_cluster() {
     let (client, _first) = client_and_member();
-    let (other, second) = client_and_member();
+    let (other_client, second) = client_and_member();
     let mut watch = client.watch_prefix("k").await.unwrap();
-    other.put("k", "foreign").await.unwrap();
+    other_client.put("k", "foreign").await.unwrap();
     let endpoints = config([second.ports.client]).endpoints;
     client.set_endpoints(&endpoints).unwrap();
     watch.pause();
-    assert!(divergence(&mut watch).await.contains("cluster ID"));
+    assert!(expect_divergence(&mut watch).await.contains("cluster ID"));
 }
 
 #[cfg(feature = "failpoints")]
 #[tokio::test]
-async fn a_watch_resumes_at_a_member_that_lags() {
+async fn a_watch_resumes_on_a_lagging_member() {
     let cluster = Cluster::new(3, &[]);
     let mut members = cluster.start();
     members.pop();
-    let mut slow = cluster.command(2);
-    slow.env("GOFAIL_FAILPOINTS", "beforeApplyOneEntryNormal=sleep(300)");
-    let mut slow = MemberProcess::spawn(slow, cluster.ports[2]);
-    slow.wait_for_log(crate::member::SERVING);
+    let mut slow_command = cluster.command(2);
+    slow_command.env("GOFAIL_FAILPOINTS", "beforeApplyOneEntryNormal=sleep(300)");
+    let mut slow_member = MemberProcess::spawn(slow_command, cluster.ports[2]);
+    slow_member.wait_for_log(crate::member::SERVING);
     let client = client([members[0].ports.client]);
     for _ in 0..5 {
         client.put("other", "").await.unwrap();
     }
     let mut watch = client.watch_prefix("k").await.unwrap();
-    let endpoints = config([slow.ports.client]).endpoints;
+    let endpoints = config([slow_member.ports.client]).endpoints;
     client.set_endpoints(&endpoints).unwrap();
     watch.pause();
     watch.created().await.unwrap();
@@ -119,7 +119,7 @@ async fn a_watch_fails_over_from_a_hung_member_along_with_other_requests() {
 
 #[tokio::test]
 async fn an_idle_list_and_watch_resumes_after_a_compaction() {
-    let member = MemberProcess::fresh(&["--watch-progress-notify-interval=200ms"]);
+    let member = MemberProcess::start_in_temp_dir(&["--watch-progress-notify-interval=200ms"]);
     let client = client([member.ports.client]);
     let (_, mut watch) = client.list_and_watch("idle").await.unwrap();
     let revision = compact(&client).await;

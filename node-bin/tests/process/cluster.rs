@@ -78,13 +78,13 @@ impl Cluster {
 
     pub(crate) fn start_leader_first(&self) -> Vec<MemberProcess> {
         let mut members = self.start();
-        leader_first(&mut members);
+        move_leader_to_front(&mut members);
         members
     }
 }
 
 /// Moves the leader to the front. A leader exists, because the members are healthy.
-pub(crate) fn leader_first(members: &mut [MemberProcess]) {
+pub(crate) fn move_leader_to_front(members: &mut [MemberProcess]) {
     let index = eventually("led", || members.iter().position(MemberProcess::is_leader));
     members.swap(0, index);
 }
@@ -229,9 +229,9 @@ fn a_member_may_restart_with_other_urls_and_another_name() {
     member.put("key", "value").unwrap();
     assert_eq!(member.terminate().code(), Some(0));
     let ports = Ports::free();
-    let renamed = MemberProcess::start(command("renamed", temp_dir.path(), ports), ports);
+    let renamed_member = MemberProcess::start(command("renamed", temp_dir.path(), ports), ports);
     assert_eq!(
-        renamed
+        renamed_member
             .put("key", "value")
             .unwrap()
             .header
@@ -304,8 +304,8 @@ fn swapped_data_directories_are_rejected() {
     for mut member in cluster.start() {
         assert_eq!(member.terminate().code(), Some(0));
     }
-    let swapped = cluster.default_data_dir(0).with_file_name("swapped");
-    std::fs::rename(cluster.default_data_dir(0), &swapped).unwrap();
+    let swap_dir = cluster.default_data_dir(0).with_file_name("swapped");
+    std::fs::rename(cluster.default_data_dir(0), &swap_dir).unwrap();
     std::fs::rename(cluster.default_data_dir(1), cluster.default_data_dir(0)).unwrap();
     let error = startup_error(cluster.command(0));
     assert!(

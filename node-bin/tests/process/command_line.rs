@@ -101,7 +101,7 @@ fn invalid_settings_exit_with_1_and_a_log_line() {
 }
 
 #[test]
-fn the_log_has_no_password() {
+fn passwords_are_redacted_from_the_log() {
     let output = run(
         &["--heartbeat-interval=300", "--discovery-password", "sesame"],
         &[("ETCD_ROOT_PASSWORD", "sesame")],
@@ -115,7 +115,7 @@ fn the_log_has_no_password() {
 }
 
 #[test]
-fn a_variable_together_with_its_flag_is_fatal() {
+fn setting_both_a_flag_and_its_environment_variable_is_fatal() {
     let output = run(&["--name=y"], &[("ETCD_NAME", "x")]);
     assert_eq!(output.status.code(), Some(1));
     let lines = log_lines(&output);

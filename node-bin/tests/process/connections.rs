@@ -81,7 +81,7 @@ fn idle_keep_alive_connections_do_not_lock_out_new_clients() {
         with_open_file_limit(data_dir.path(), 200, 200, ports),
         ports,
     );
-    let mut idle = Vec::new();
+    let mut idle_connections = Vec::new();
     for _ in 0..100 {
         for port in [ports.client, ports.peer, ports.metrics] {
             let mut scraper = TcpStream::connect(("127.0.0.1", port)).unwrap();
@@ -93,7 +93,7 @@ fn idle_keep_alive_connections_do_not_lock_out_new_clients() {
                 .write_all(b"GET /version HTTP/1.1\r\nHost: m\r\n\r\n")
                 .unwrap();
             scraper.read_exact(&mut [0; 12]).unwrap();
-            idle.push(scraper);
+            idle_connections.push(scraper);
         }
     }
     assert_eq!(get(ports.metrics, "/livez").0, 200);

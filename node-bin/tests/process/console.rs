@@ -18,15 +18,15 @@ use crate::{
 
 /// Polls `/console/data` until the data is as expected, because members on a busy machine can miss the deadline.
 fn wait_for_data(port: u16, description: &str, is_expected: impl Fn(&Value) -> bool) {
-    let mut last = String::new();
+    let mut last_body = String::new();
     eventually_slow(description, || {
         let (status, text) = get(port, "/console/data");
         assert_eq!(status, 200, "{text}");
-        if text != last {
+        if text != last_body {
             eprintln!("{description}: {text}");
         }
-        last = text;
-        is_expected(&serde_json::from_str(&last).unwrap()) || {
+        last_body = text;
+        is_expected(&serde_json::from_str(&last_body).unwrap()) || {
             thread::sleep(Duration::from_millis(200));
             false
         }
@@ -187,7 +187,7 @@ fn the_console_shows_all_members_and_a_bad_response_affects_only_one() {
             let fake_peer = &fake_peer;
             let response = &response;
             let _stop_tx = stop_tx;
-            threads.spawn(move || serve_readings(fake_peer, response, &stop_rx));
+            threads.spawn(move || serve_fake_peer(fake_peer, response, &stop_rx));
             wait_for_data(port, note, |data| {
                 let actual_note = data["members"][2]["note"].as_str().unwrap_or_default();
                 actual_note.contains(note) && is_fresh(data, 0) && is_fresh(data, 1)
@@ -198,9 +198,9 @@ fn the_console_shows_all_members_and_a_bad_response_affects_only_one() {
 
 #[test]
 fn requests_waiting_for_an_unresponsive_member_leave_connections_for_probes() {
-    let member = MemberProcess::fresh(&[]);
-    let unresponsive = TcpListener::bind("127.0.0.1:0").unwrap();
-    let add = request::add_learner(url(unresponsive.local_addr().unwrap().port()));
+    let member = MemberProcess::start_in_temp_dir(&[]);
+    let unresponsive_listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let add = request::add_learner(url(unresponsive_listener.local_addr().unwrap().port()));
     member.call(add).unwrap();
     let port = member.ports.metrics;
     eventually_slow("turned away", || {
@@ -214,7 +214,7 @@ fn requests_waiting_for_an_unresponsive_member_leave_connections_for_probes() {
 
 /// Sends `response` to each request for `/console/reading`, and keeps that connection open. Closes all other
 /// connections.
-fn serve_readings(listener: &TcpListener, response: &str, stop_rx: &mpsc::Receiver<()>) {
+fn serve_fake_peer(listener: &TcpListener, response: &str, stop_rx: &mpsc::Receiver<()>) {
     let mut open_streams = Vec::new();
     let timeout = Some(Duration::from_secs(1));
     while stop_rx.try_recv() == Err(TryRecvError::Empty) {

@@ -74,7 +74,7 @@ impl Backup {
         member
     }
 
-    fn start_alone(&self) -> MemberProcess {
+    fn start_single_member(&self) -> MemberProcess {
         let ports = Ports::free();
         let mut member = self.configure_member(command("m", &self.dir.path().join("data"), ports));
         member.arg("--bcrypt-cost=4");
@@ -144,7 +144,7 @@ fn key_count(member: &MemberProcess) -> i64 {
 #[test]
 fn the_state_before_a_deletion_is_found_and_restored() {
     let backup = Backup::in_temp_dir();
-    let mut member = backup.start_alone();
+    let mut member = backup.start_single_member();
     wait_until_backed_up(&member);
     for key in ["/config/a", "/config/\u{1b}[2J\n", "/other"] {
         member.put(key, "secret").unwrap();
@@ -199,8 +199,8 @@ fn the_state_before_a_deletion_is_found_and_restored() {
         .split_whitespace()
         .nth(2)
         .unwrap();
-    let restored = backup.restore_member(&format!("--before {index}"));
-    let keys = restored.etcdctl("--user=root:secret get / --prefix --keys-only");
+    let restored_member = backup.restore_member(&format!("--before {index}"));
+    let keys = restored_member.etcdctl("--user=root:secret get / --prefix --keys-only");
     assert_eq!(keys, "/config/\u{1b}[2J\n\n\n/config/a\n\n/other\n\n");
     for (args, reason) in [
         ("out.db --end", "out.db already exists"),
@@ -211,7 +211,7 @@ fn the_state_before_a_deletion_is_found_and_restored() {
             .unwrap_err();
         assert!(error.contains(reason), "{error}");
     }
-    let (_, metrics) = try_get(restored.ports.metrics, "/metrics").unwrap();
+    let (_, metrics) = try_get(restored_member.ports.metrics, "/metrics").unwrap();
     assert!(
         !metrics.contains("node_bin_backup_"),
         "only a sender has these metrics"
@@ -225,11 +225,11 @@ fn backup_commands_support_all_histories_timestamps_and_json_output() {
         let stdout = backup.run(subcommand, &format!("{args} -w json")).unwrap();
         stdout.lines().map(|line| line.parse().unwrap()).collect()
     };
-    let mut member = backup.start_alone();
+    let mut member = backup.start_single_member();
     wait_until_backed_up(&member);
     member.put("/config/a", "v").unwrap();
     assert!(member.terminate().success());
-    let mut member = backup.start_alone();
+    let mut member = backup.start_single_member();
     // Times are shown in seconds.
     let started = now();
     eventually("a second later", || now().floor() > started);
@@ -255,18 +255,19 @@ fn backup_commands_support_all_histories_timestamps_and_json_output() {
     let bumps = ["one.db", "two.db"].map(|file| {
         member.put("later", "v").unwrap();
         wait_until_backed_up(&member);
-        let exported = json("backup export", &format!("{history} {file} --at {time}")).remove(0);
-        assert_eq!(exported["revision"], 2);
-        let command = exported["restore"].as_str().unwrap();
+        let export_report =
+            json("backup export", &format!("{history} {file} --at {time}")).remove(0);
+        assert_eq!(export_report["revision"], 2);
+        let command = export_report["restore"].as_str().unwrap();
         command.split_once("--bump-revision").unwrap().1.to_owned()
     });
     assert_eq!(bumps[0], bumps[1]);
     assert!(member.terminate().success());
 
-    let verified = json("backup verify", "").remove(0);
-    assert_eq!(verified[1]["status"], "whole");
-    assert_eq!(verified[1]["comparisons"][0]["result"], "same state");
-    assert_eq!(verified[1]["uncompared"], Value::Array(Vec::new()));
+    let verify_report = json("backup verify", "").remove(0);
+    assert_eq!(verify_report[1]["status"], "whole");
+    assert_eq!(verify_report[1]["comparisons"][0]["result"], "same state");
+    assert_eq!(verify_report[1]["uncompared"], Value::Array(Vec::new()));
     let bases = backup.dir.path().join(format!("bucket/{history}/base"));
     let base = fs::read_dir(bases).unwrap().next().unwrap().unwrap();
     fs::write(base.path(), "damaged").unwrap();
@@ -281,7 +282,7 @@ fn backup_commands_support_all_histories_timestamps_and_json_output() {
 fn histories_that_disagree_fail_verify_and_stop_prune() {
     let backup = Backup::in_temp_dir();
     let run_with_balance = |value| {
-        let mut member = backup.start_alone();
+        let mut member = backup.start_single_member();
         member.put("balance", value).unwrap();
         wait_until_backed_up(&member);
         assert!(member.terminate().success());
@@ -319,8 +320,12 @@ fn histories_that_disagree_fail_verify_and_stop_prune() {
     let older_history_hint = format!("The older one, {}/{}/,", backup.url, histories[1]);
     assert!(error.contains(&older_history_hint), "{error}");
     let root = backup.dir.path();
-    for old in &histories[..2] {
-        fs::rename(root.join("bucket").join(old), root.join(old)).unwrap();
+    for old_history in &histories[..2] {
+        fs::rename(
+            root.join("bucket").join(old_history),
+            root.join(old_history),
+        )
+        .unwrap();
     }
     let mut verify = node_bin_command("");
     verify.current_dir(root);
@@ -340,20 +345,20 @@ fn histories_that_disagree_fail_verify_and_stop_prune() {
 #[test]
 fn backup_log_shows_only_the_actual_effects_of_txns_and_lease_revocations() {
     let backup = Backup::in_temp_dir();
-    let mut member = backup.start_alone();
+    let mut member = backup.start_single_member();
     wait_until_backed_up(&member);
-    let delete = |key, end| vec![request::op(request::delete(key, end))];
+    let delete = |key, range_end| vec![request::op(request::delete(key, range_end))];
     // The key does not exist, so this compare fails.
-    let exists = request::compare("absent", CompareResult::Equal, TargetUnion::Version(1));
-    let nested = TxnRequest {
+    let failing_compare = request::compare("absent", CompareResult::Equal, TargetUnion::Version(1));
+    let nested_txn = TxnRequest {
         compare: Vec::new(),
         success: delete("/a", "/c"),
         failure: delete("/b/inner", ""),
     };
     let txn = TxnRequest {
-        compare: vec![exists],
+        compare: vec![failing_compare],
         success: delete("/b/outer", ""),
-        failure: vec![request::op(nested)],
+        failure: vec![request::op(nested_txn)],
     };
     member.put("/b/1", "v").unwrap();
     // The second transaction finds nothing to delete.
@@ -401,20 +406,20 @@ fn backed_up_writes_survive_kills_a_partition_and_the_loss_of_all_members() {
     let others = [1, 2].map(|index| start(index, cluster.command(index)));
     // Let the others elect a leader first, so that the sender is a follower and killing it causes no election.
     others[0].wait_healthy();
-    let mut written = 0;
+    let mut write_count = 0;
     let mut write = |puts| {
         for _ in 0..puts {
             eventually("written", || {
-                others[0].put(&format!("k{written}"), "v").is_ok()
+                others[0].put(&format!("k{write_count}"), "v").is_ok()
             });
-            written += 1;
+            write_count += 1;
         }
     };
     let sender = start_sender();
     write(5);
     wait_until_backed_up(&sender);
 
-    // The others compact their logs meanwhile, so the sender needs a snapshot.
+    // In the meantime, the other members compact their logs, so the sender needs a snapshot.
     drop(sender);
     let snapshots = || {
         others
@@ -456,7 +461,7 @@ fn backed_up_writes_survive_kills_a_partition_and_the_loss_of_all_members() {
     assert!(backup.histories().len() > 1);
     backup.run("backup prune", "--keep 0 --yes").unwrap();
     assert_eq!(backup.histories().len(), 1);
-    assert_eq!(key_count(&backup.restore_member("--end")), written);
+    assert_eq!(key_count(&backup.restore_member("--end")), write_count);
 }
 
 #[test]
@@ -464,7 +469,7 @@ fn a_member_starts_without_its_backup_dir_and_uploads_once_it_is_back() {
     let backup = Backup::in_temp_dir();
     let [bucket_dir, moved_dir] = ["bucket", "aside"].map(|name| backup.dir.path().join(name));
     fs::rename(&bucket_dir, &moved_dir).unwrap();
-    let member = backup.start_alone();
+    let member = backup.start_single_member();
     member.put("key", "value").unwrap();
     eventually("reported", || failure_count(&member, "bucket") > 0.0);
     assert_eq!(

@@ -21,7 +21,7 @@ const CORRUPT_VALUE: &[u8] = b"as the disk has it";
 /// Changes a value in the database of a stopped member.
 pub(crate) fn corrupt(database: &Path) {
     let database = Database::open(database, 1 << 20).unwrap();
-    let mut changed = None;
+    let mut corrupt_row = None;
     let visit = &mut |key: &[u8], row: &[u8]| {
         let offset = row.windows(VALUE.len()).position(|part| part == VALUE);
         let Some(offset) = offset else {
@@ -29,11 +29,11 @@ pub(crate) fn corrupt(database: &Path) {
         };
         let mut row = row.to_vec();
         row[offset..offset + VALUE.len()].copy_from_slice(&CORRUPT_VALUE[..VALUE.len()]);
-        changed = Some((key.to_vec(), row));
+        corrupt_row = Some((key.to_vec(), row));
         ControlFlow::Break(())
     };
     database.view().scan(b"key", ALL_ROWS, visit).unwrap();
-    let (key, row) = changed.expect("the value is in the database");
+    let (key, row) = corrupt_row.expect("the value is in the database");
     let change = Change {
         key: &key,
         edit: Edit::Put(&row),

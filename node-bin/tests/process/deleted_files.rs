@@ -20,9 +20,12 @@ fn exit_after(data_dir: &Path, flags: &[&str], tamper: impl FnOnce()) -> (i64, S
     let revision = member.revision();
     tamper();
     let (log, code) = member.wait_for_exit();
-    let fatal = log.iter().rfind(|line| line["level"] == "fatal").unwrap();
-    assert!(code == Some(1) && fatal["help"].is_string(), "{fatal}");
-    let reason = fatal["reason"].as_str().unwrap();
+    let fatal_line = log.iter().rfind(|line| line["level"] == "fatal").unwrap();
+    assert!(
+        code == Some(1) && fatal_line["help"].is_string(),
+        "{fatal_line}"
+    );
+    let reason = fatal_line["reason"].as_str().unwrap();
     assert!(reason.contains("deleted, moved or replaced"), "{reason}");
     (revision, reason.into())
 }
@@ -60,11 +63,11 @@ fn move_last_member_dir(cluster: &Cluster, moved_dir: &Path) -> (Vec<MemberProce
     for member in &members {
         eventually("put", || member.put("key", "value").is_ok());
     }
-    let mut last = members.pop().unwrap();
-    let header = last.call(StatusRequest {}).unwrap().header.unwrap();
+    let mut last_member = members.pop().unwrap();
+    let header = last_member.call(StatusRequest {}).unwrap().header.unwrap();
     let member_dir = cluster.default_data_dir(2).join("member");
     fs::rename(&member_dir, moved_dir).unwrap();
-    assert_eq!(last.wait_for_exit().1, Some(1));
+    assert_eq!(last_member.wait_for_exit().1, Some(1));
     for state in ["new", "existing"] {
         let mut command = cluster.command(2);
         command.args(["--initial-cluster-state", state]);

@@ -45,9 +45,9 @@ fn form_a_cluster(dir: &Path, ports: &[Ports], flags: &[String]) {
         let mut command = command(name, &dir.join(name), *ports);
         // Use the same host name as the DNS records, because names are compared as strings if one of them is
         // `localhost`.
-        let advertised = format!("http://localhost:{}", ports.peer);
+        let advertised_url = format!("http://localhost:{}", ports.peer);
         command
-            .args(["--initial-advertise-peer-urls", &advertised])
+            .args(["--initial-advertise-peer-urls", &advertised_url])
             .args(flags);
         MemberProcess::spawn(command, *ports)
     };
@@ -57,13 +57,13 @@ fn form_a_cluster(dir: &Path, ports: &[Ports], flags: &[String]) {
     }
     let request = MemberListRequest { linearizable: true };
     let response = members[0].call(request).unwrap();
-    let mut listed: Vec<String> = response
+    let mut member_names: Vec<String> = response
         .members
         .into_iter()
-        .map(|listed| listed.name)
+        .map(|member| member.name)
         .collect();
-    listed.sort();
-    assert_eq!(listed, names);
+    member_names.sort();
+    assert_eq!(member_names, names);
 }
 
 /// The flags for a discovery service.
@@ -75,7 +75,7 @@ fn discovery_flags(service: &MemberProcess, token: &str) -> Vec<String> {
 }
 
 #[test]
-fn members_register_at_a_discovery_service() {
+fn members_register_with_a_discovery_service() {
     let dir = tempfile::tempdir().unwrap();
     let service = MemberProcess::start_single(&dir.path().join("service"), &[]);
     let late_member_error = |token: &str| {

@@ -18,12 +18,12 @@ use transport_core::{ClusterId, MemberId};
 use crate::member::{MemberProcess, Ports, arguments, command, eventually, get, startup_error};
 
 /// Every file below a directory, with its content.
-pub(crate) fn contents(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+pub(crate) fn dir_contents(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            files.extend(contents(&path));
+            files.extend(dir_contents(&path));
         } else {
             let content = fs::read(&path).unwrap();
             files.push((path, content));
@@ -53,7 +53,7 @@ fn a_missing_database_is_reported_and_no_file_is_created() {
     // The log records a snapshot before the next one is taken.
     eventually("two snapshots", || {
         member.put("key", "value").unwrap();
-        let files = contents(&snap);
+        let files = dir_contents(&snap);
         let snapshots = files
             .iter()
             .filter(|(path, _)| path.extension() == Some("snap".as_ref()));
@@ -62,14 +62,14 @@ fn a_missing_database_is_reported_and_no_file_is_created() {
     assert_eq!(member.terminate().code(), Some(0));
     let database = snap.join("db");
     fs::remove_file(&database).unwrap();
-    let before = contents(&path);
+    let before = dir_contents(&path);
     let error = startup_error(command("m", &path, Ports::free()));
     let expected = format!(
         "database file ({}) of the backend is missing",
         database.display()
     );
     assert!(error.contains(&expected), "{error}");
-    assert!(contents(&path) == before);
+    assert!(dir_contents(&path) == before);
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn v2_keys_are_not_discarded_without_an_explicit_flag() {
     log.reset_to_snapshot(snapshot).unwrap();
     drop(log);
 
-    let before = contents(&path);
+    let before = dir_contents(&path);
     let error = startup_error(command("m", &path, Ports::free()));
     assert!(
         error.contains("detected disallowed custom content in v2store"),
@@ -99,7 +99,7 @@ fn v2_keys_are_not_discarded_without_an_explicit_flag() {
         error.contains("--v2-deprecation=write-only-skip-check"),
         "{error}"
     );
-    assert!(contents(&path) == before);
+    assert!(dir_contents(&path) == before);
     let mut skip_check_command = command("m", &path, Ports::free());
     skip_check_command.arg("--v2-deprecation=write-only-skip-check");
     let error = startup_error(skip_check_command);
@@ -114,20 +114,20 @@ fn a_corrupt_wal_is_reported_with_file_and_offset_and_left_unchanged() {
     let temp_dir = tempfile::tempdir().unwrap();
     let path = temp_dir.path().join("m");
     populate_data_dir(&path);
-    let segment = contents(&path.join("member/wal")).remove(0).0;
+    let segment = dir_contents(&path.join("member/wal")).remove(0).0;
     let mut bytes = fs::read(&segment).unwrap();
     let text = b"value value";
     let corrupt_offset = bytes.windows(text.len()).position(|part| part == text);
     bytes[corrupt_offset.unwrap()] ^= 1;
     fs::write(&segment, bytes).unwrap();
 
-    let before = contents(&path);
+    let before = dir_contents(&path);
     let error = startup_error(command("m", &path, Ports::free()));
     let message_prefix = format!("{} is corrupt at offset ", segment.display());
     let offset = error.split(&message_prefix).nth(1).expect(&error);
     let offset: usize = offset.split(':').next().unwrap().parse().unwrap();
     assert!(offset > 0 && offset < corrupt_offset.unwrap(), "{error}");
-    assert!(contents(&path) == before);
+    assert!(dir_contents(&path) == before);
 }
 
 #[test]
@@ -141,10 +141,10 @@ fn a_corrupt_store_is_reported_and_left_unchanged() {
     bytes[..8192].fill(0xa5);
     fs::write(&store, bytes).unwrap();
 
-    let before = contents(&path);
+    let before = dir_contents(&path);
     let error = startup_error(command("m", &path, Ports::free()));
     assert!(error.contains(&store.display().to_string()), "{error}");
-    assert!(contents(&path) == before);
+    assert!(dir_contents(&path) == before);
 }
 
 #[test]
@@ -205,18 +205,18 @@ fn a_full_disk_is_reported_and_loses_no_acknowledged_write() {
         .arg("--unsafe-wal-segment-bytes=65536");
     let mut member = MemberProcess::start(limited_command, ports);
     let value = "v".repeat(512 * 1024);
-    let acknowledged = (0..100)
+    let acknowledged_puts = (0..100)
         .take_while(|number| member.put(&format!("{number:03}"), &value).is_ok())
         .count();
-    assert!((1..100).contains(&acknowledged), "{acknowledged}");
+    assert!((1..100).contains(&acknowledged_puts), "{acknowledged_puts}");
     let (lines, code) = member.wait_for_exit();
     // There is one fatal line, whether the log or the store fails first.
-    let fatal: Vec<_> = lines
+    let fatal_lines: Vec<_> = lines
         .iter()
         .filter(|line| line["level"] == "fatal")
         .collect();
-    assert_eq!(fatal.len(), 1, "{fatal:?}");
-    let reason = fatal[0]["reason"].as_str().unwrap();
+    assert_eq!(fatal_lines.len(), 1, "{fatal_lines:?}");
+    let reason = fatal_lines[0]["reason"].as_str().unwrap();
     assert!(
         code == Some(1) && reason.contains("File too large"),
         "{code:?} {reason}"
@@ -225,13 +225,17 @@ fn a_full_disk_is_reported_and_loses_no_acknowledged_write() {
     let member = MemberProcess::start_single(&path, &["--unsafe-wal-segment-bytes=65536"]);
     let count_request = request::count_only(request::range("0", "1"));
     let response = member.call(count_request).unwrap();
-    assert!(response.count >= acknowledged as i64, "{}", response.count);
+    assert!(
+        response.count >= acknowledged_puts as i64,
+        "{}",
+        response.count
+    );
 }
 
 #[test]
 fn a_member_over_its_quota_recovers_after_compaction_and_defragmentation() {
     let flags = ["--quota-backend-bytes=8388608", "--auto-defrag=false"];
-    let member = MemberProcess::fresh(&flags);
+    let member = MemberProcess::start_in_temp_dir(&flags);
     let value = "v".repeat(1 << 20);
     let error = (0..100).find_map(|_| member.put("key", &value).err());
     let text = "etcdserver: mvcc: database space exceeded";

@@ -110,7 +110,7 @@ fn doctor_discovers_the_other_members_and_reports_the_one_that_is_down() {
 
 #[test]
 fn doctor_reads_alarms_and_history_without_writing() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let ports = member.ports;
     wait_for_report(ports, "--writers", 0, |json| json["changes"] == 0);
     wait_for_report(ports, "--only=backup", 1, |json| {
@@ -263,7 +263,7 @@ fn doctor_confirms_matching_hashes_and_gives_shared_advice_once() {
 
 #[test]
 fn du_accepts_a_prefix_as_doctor_prints_it() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let key = format!("/jobs\x1b\n \\/{}/1", "q".repeat(110));
     member.put(&key, "value").unwrap();
     let json = |line: &str| serde_json::from_str::<Value>(&member.etcdctl(line)).unwrap();

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::{
-    cluster::{Cluster, leader_first},
+    cluster::{Cluster, move_leader_to_front},
     member::{MemberProcess, Ports, eventually, get, send, startup_error, try_get},
 };
 
@@ -43,12 +43,12 @@ fn wait_for_versions(cluster: &Cluster, [server, cluster_version, storage]: [&st
         "etcdserver": server, "etcdcluster": cluster_version, "storage": storage,
     });
     eventually(&format!("at {expected}"), || {
-        let mut reported = cluster.ports.iter().map(|ports| versions(*ports));
-        reported.all(|reported| reported.as_ref() == Some(&expected))
+        let mut member_versions = cluster.ports.iter().map(|ports| versions(*ports));
+        member_versions.all(|actual| actual.as_ref() == Some(&expected))
     });
 }
 
-fn start_older(cluster: &Cluster, index: usize) -> MemberProcess {
+fn start_with_older_version(cluster: &Cluster, index: usize) -> MemberProcess {
     let mut command = cluster.command(index);
     command.arg(OLDER_VERSION_FLAG);
     let member = MemberProcess::start(command, cluster.ports[index]);
@@ -62,7 +62,7 @@ fn a_cluster_downgrades_by_one_version_and_upgrades_again() {
     let cluster = Cluster::new(3, &[CHECK_INTERVAL_FLAG, "--backend-batch-interval=1h"]);
     let mut members = cluster.start();
     wait_for_versions(&cluster, [&ANNOUNCED.to_string(), "3.6.0", "3.6.0"]);
-    leader_first(&mut members);
+    move_leader_to_front(&mut members);
 
     // The cluster version does not change while a member is unresponsive.
     members[2].signal(Signal::STOP);
@@ -89,18 +89,18 @@ fn a_cluster_downgrades_by_one_version_and_upgrades_again() {
 
     for member in &mut members {
         let lines = member.wait_for_log("The server is ready to downgrade");
-        let last = lines.last().unwrap();
-        assert_eq!(last["target-version"], "3.5.0");
-        assert_eq!(last["server-version"], ANNOUNCED.to_string());
+        let last_line = lines.last().unwrap();
+        assert_eq!(last_line["target-version"], "3.5.0");
+        assert_eq!(last_line["server-version"], ANNOUNCED.to_string());
     }
     wait_for_versions(&cluster, [&ANNOUNCED.to_string(), "3.5.0", "3.5.0"]);
     for member in &mut members {
         assert_eq!(member.terminate().code(), Some(0));
-        *member = start_older(&cluster, cluster.position(member.ports));
+        *member = start_with_older_version(&cluster, cluster.position(member.ports));
     }
     let is_finished = |ports: &Ports| get(ports.peer, "/downgrade/enabled").1 == "false";
     eventually("over", || cluster.ports.iter().all(is_finished));
-    leader_first(&mut members);
+    move_leader_to_front(&mut members);
     members[0].wait_for_log("the cluster has been downgraded");
     wait_for_versions(&cluster, ["3.5.35", "3.5.0", "3.5.0"]);
 

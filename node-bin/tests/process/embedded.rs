@@ -94,10 +94,10 @@ async fn three_members_in_one_process_survive_the_stop_of_one() {
     assert_eq!(next_watch_values(&mut events).await, ["2"]);
 
     // `third` still exists, but it must not keep the files locked.
-    let restarted = start(2).await.unwrap().unwrap();
-    with_deadline(restarted.ready()).await.unwrap();
-    assert_eq!(read_value(&restarted.client(), "k").await, "2");
-    members.push(restarted);
+    let restarted_member = start(2).await.unwrap().unwrap();
+    with_deadline(restarted_member.ready()).await.unwrap();
+    assert_eq!(read_value(&restarted_member.client(), "k").await, "2");
+    members.push(restarted_member);
     for member in members {
         with_deadline(member.stop()).await.unwrap();
     }
@@ -171,7 +171,7 @@ fn a_member_stops_with_its_runtime() {
 }
 
 #[tokio::test]
-async fn a_client_uses_leases_and_compacts() {
+async fn the_in_process_client_supports_leases_and_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let member = start_sole_member(dir.path()).await;
     let client = member.client();
@@ -204,8 +204,8 @@ async fn a_client_uses_leases_and_compacts() {
         ..watch_request("k")
     };
     let mut events = client.watch(compacted_watch).await.unwrap();
-    let last = with_deadline(events.next()).await.unwrap().unwrap();
-    assert!(last.canceled && last.compact_revision == revision);
+    let last_response = with_deadline(events.next()).await.unwrap().unwrap();
+    assert!(last_response.canceled && last_response.compact_revision == revision);
     assert!(with_deadline(events.next()).await.is_none());
     member.stop().await.unwrap();
 }

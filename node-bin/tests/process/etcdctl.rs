@@ -43,7 +43,7 @@ fn a_watch_continues_after_its_member_exits() {
 
 #[test]
 fn a_waiter_whose_lease_is_revoked_neither_gets_the_lock_nor_wins_the_election() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let endpoint = url(member.ports.client);
     let etcdctl = ["etcdctl", "--endpoints", &endpoint];
     let run = |args: &[&str]| tool_output(&[&etcdctl[..], args].concat());
@@ -73,7 +73,7 @@ fn a_waiter_whose_lease_is_revoked_neither_gets_the_lock_nor_wins_the_election()
 
 #[test]
 fn a_token_can_replace_user_credentials() {
-    let member = MemberProcess::fresh(&["--bcrypt-cost=4"]);
+    let member = MemberProcess::start_in_temp_dir(&["--bcrypt-cost=4"]);
     let endpoint = url(member.ports.client);
     let etcdctl = ["etcdctl", "--endpoints", &endpoint];
     member.etcdctl("user add root:secret");
@@ -159,9 +159,12 @@ fn etcdctl_supports_the_offline_file_commands_of_v3_5() {
     // Scripts pass the connection options to every command.
     let etcdctl = ["etcdctl", "--endpoints", &endpoint];
     let run = |args: &[&str]| tool_output(&[&etcdctl[..], args].concat());
-    let fail = |args: &[&str]| tool_error(&[&etcdctl[..], args].concat());
+    let run_expecting_error = |args: &[&str]| tool_error(&[&etcdctl[..], args].concat());
     run(&["snapshot", "save", &file]);
-    assert!(fail(&["defrag", "--data-dir", &path("old")]).starts_with("Failed to defragment"));
+    assert!(
+        run_expecting_error(&["defrag", "--data-dir", &path("old")])
+            .starts_with("Failed to defragment")
+    );
     drop(member);
 
     let status = ["-w", "json", "snapshot", "status", &file];
@@ -171,10 +174,10 @@ fn etcdctl_supports_the_offline_file_commands_of_v3_5() {
     );
     let restore = ["--data-dir", &restored_dir, "snapshot", "restore", &file];
     run(&restore);
-    assert!(fail(&restore).contains("not empty"));
+    assert!(run_expecting_error(&restore).contains("not empty"));
     assert!(run(&["defrag", "--data-dir", &restored_dir]).starts_with("Finished defragmenting"));
-    fail(&["defrag", "--data-dir", &path("missing")]);
-    fail(&["snapshot", "status", &path("missing")]);
+    run_expecting_error(&["defrag", "--data-dir", &path("missing")]);
+    run_expecting_error(&["snapshot", "status", &path("missing")]);
     let member = MemberProcess::start_single(restored_dir.as_ref(), &[]);
     assert_eq!(member.etcdctl("get k"), "k\nv\n");
 }
@@ -199,8 +202,8 @@ fn a_migration_needs_a_wal_that_the_older_version_understands() {
     let version = || {
         let database = dir.path().join("member/snap/db");
         let status = tool_output(&["etcdutl", "snapshot", "status", database.to_str().unwrap()]);
-        let last = status.rsplit(", ").next().unwrap();
-        last.trim_end().to_owned()
+        let last_column = status.rsplit(", ").next().unwrap();
+        last_column.trim_end().to_owned()
     };
     assert!(migrate("3.6", &[]).contains("storage version up-to-date"));
     assert!(migrate("3.5", &[]).contains("updated storage version"));
@@ -214,15 +217,19 @@ fn a_migration_needs_a_wal_that_the_older_version_understands() {
     assert!(migrate("3.6", &[]).contains("updated storage version"));
 
     let wal = dir.path().join("member/wal");
-    let opened = Wal::open(Arc::new(RealDisk), &wal, None, WalOptions::default());
-    let (mut log, replay) = opened.unwrap();
-    let last = replay.entries.last().unwrap();
+    let open_result = Wal::open(Arc::new(RealDisk), &wal, None, WalOptions::default());
+    let (mut log, replay) = open_result.unwrap();
+    let last_entry = replay.entries.last().unwrap();
     let request = internal!(
         downgrade_version_test = DowngradeVersionTestRequest {
             ver: "3.6.0".into(),
         }
     );
-    let entry = raftpb::entry(last.index + 1, last.term, request.encode_to_vec());
+    let entry = raftpb::entry(
+        last_entry.index + 1,
+        last_entry.term,
+        request.encode_to_vec(),
+    );
     let state = HardState {
         commit: entry.index,
         ..replay.hard_state
@@ -242,7 +249,7 @@ fn a_migration_needs_a_wal_that_the_older_version_understands() {
 
 #[test]
 fn lock_honors_its_timeout_and_stops_the_command_when_the_lock_is_lost() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let endpoint = format!("--endpoints=[:{}, ]", member.ports.client);
     let etcdctl = [
         "etcdctl",
@@ -279,7 +286,7 @@ fn lock_honors_its_timeout_and_stops_the_command_when_the_lock_is_lost() {
 
 #[test]
 fn a_password_is_read_from_a_pipe_and_not_echoed() {
-    let member = MemberProcess::fresh(&["--bcrypt-cost=4"]);
+    let member = MemberProcess::start_in_temp_dir(&["--bcrypt-cost=4"]);
     let endpoint = url(member.ports.client);
     let etcdctl = ["etcdctl", "--endpoints", &endpoint];
     member.put("k", "the-value").unwrap();

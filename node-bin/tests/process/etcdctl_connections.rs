@@ -57,7 +57,7 @@ fn start_http_proxy(target_port: u16) -> (u16, Receiver<Vec<String>>) {
 
 #[test]
 fn a_member_is_reached_through_the_proxy_in_https_proxy() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let (port, heads) = start_http_proxy(member.ports.client);
     let put = |endpoint: &str, user: &str, args: &str| {
         let mut tool = etcdctl(endpoint, args);
@@ -92,11 +92,11 @@ fn a_lease_is_kept_alive_over_an_outage_that_is_longer_than_the_command_timeout(
     let args = "lease keep-alive 10 --command-timeout=3s";
     let mut tool = etcdctl(&url(members[0].ports.client), args);
     let mut tool = BackgroundProcess::start(&mut tool).unwrap();
-    let first = tool.read_line_within(WAIT_TIMEOUT).ok();
+    let first_renewal = tool.read_line_within(WAIT_TIMEOUT).ok();
     drop(members);
     wait_for_retries(cluster.ports[0].client, Duration::from_millis(3500));
     let _member = cluster.restart(0);
-    let renewals = [first, tool.read_line_within(WAIT_TIMEOUT).ok()];
+    let renewals = [first_renewal, tool.read_line_within(WAIT_TIMEOUT).ok()];
     let expected_line = Some("lease 0000000000000010 keepalived with TTL(27)".to_owned());
     assert_eq!(renewals, [expected_line.clone(), expected_line]);
 }
@@ -140,12 +140,17 @@ fn zero_valued_options_behave_as_in_etcd() {
 
 #[test]
 fn endpoints_may_be_quoted_in_the_flag_and_in_the_variable() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let endpoint = url(member.ports.client);
-    let quoted = format!("\"{endpoint}\",\"127.0.0.1:{}\"", member.ports.client);
-    let mut by_variable = node_bin_command("etcdctl endpoint health");
-    by_variable.env_clear().env("ETCDCTL_ENDPOINTS", &quoted);
-    for mut tool in [etcdctl(&quoted, "endpoint health"), by_variable] {
+    let quoted_endpoints = format!("\"{endpoint}\",\"127.0.0.1:{}\"", member.ports.client);
+    let mut env_var_command = node_bin_command("etcdctl endpoint health");
+    env_var_command
+        .env_clear()
+        .env("ETCDCTL_ENDPOINTS", &quoted_endpoints);
+    for mut tool in [
+        etcdctl(&quoted_endpoints, "endpoint health"),
+        env_var_command,
+    ] {
         let output = tool.output().unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert!(output.status.success(), "{text}");

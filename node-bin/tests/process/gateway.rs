@@ -177,7 +177,7 @@ impl Replay {
 
 #[test]
 fn responses_match_those_recorded_from_etcd() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     // A new member may serve before the cluster's version is decided.
     eventually("versioned", || {
         let status = member.call(StatusRequest {}).unwrap();
@@ -202,7 +202,7 @@ fn responses_match_those_recorded_from_etcd() {
 
 #[test]
 fn requests_have_the_size_limit_of_grpc() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let put = |value_len: usize| {
         let body = format!(
             "{{\"key\":\"Ymln\",\"value\":\"{}\"}}",
@@ -222,7 +222,7 @@ fn requests_have_the_size_limit_of_grpc() {
 
 #[test]
 fn the_gateway_can_be_turned_off() {
-    let member = MemberProcess::fresh(&["--enable-grpc-gateway=false"]);
+    let member = MemberProcess::start_in_temp_dir(&["--enable-grpc-gateway=false"]);
     let mut response = send(member.ports.client, "POST", "/v3/kv/put", &[], "{}");
     assert_eq!(
         (response.status, &*response.text()),
@@ -232,7 +232,7 @@ fn the_gateway_can_be_turned_off() {
 
 #[test]
 fn a_request_may_have_long_headers() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let headers = [("cookie", &*"x".repeat(300 << 10))];
     let response = send(
         member.ports.client,

@@ -24,10 +24,11 @@ const FLAGS: [&str; 4] = [
     "--snapshot-count=5",
     "--bcrypt-cost=4",
 ];
-const MOVED: &str = "healing: moved the old files aside";
-const JOINING: &str = "healing: joining as a learner";
-const LEARNING: &str = "healing: catching up as a learner";
-const HEALED: &str = "healing: the data equals that of the other members; self-healing is complete";
+const MOVED_MESSAGE: &str = "healing: moved the old files aside";
+const JOINING_MESSAGE: &str = "healing: joining as a learner";
+const LEARNING_MESSAGE: &str = "healing: catching up as a learner";
+const HEALED_MESSAGE: &str =
+    "healing: the data equals that of the other members; self-healing is complete";
 const DB_PATH: &str = "member/snap/db";
 
 fn with_self_heal(mut command: Command) -> Command {
@@ -60,11 +61,11 @@ fn list_members(member: &MemberProcess) -> Vec<Member> {
     eventually("listed", list).members
 }
 
-fn fetch_last_id(member: &MemberProcess) -> u64 {
-    find_last_id(&list_members(member))
+fn fetch_last_member_id(member: &MemberProcess) -> u64 {
+    find_last_member_id(&list_members(member))
 }
 
-fn find_last_id(members: &[Member]) -> u64 {
+fn find_last_member_id(members: &[Member]) -> u64 {
     members
         .iter()
         .find(|member| member.name == "n2")
@@ -73,16 +74,16 @@ fn find_last_id(members: &[Member]) -> u64 {
 }
 
 /// Waits until the member has healed, and checks that it is one of three voters with equal data and no alarm.
-fn assert_heals(healed: &mut MemberProcess, other: &MemberProcess, old_id: u64) {
-    healed.wait_for_log(HEALED);
-    let members = list_members(other);
+fn assert_heals(healing_member: &mut MemberProcess, peer: &MemberProcess, old_id: u64) {
+    healing_member.wait_for_log(HEALED_MESSAGE);
+    let members = list_members(peer);
     assert!(
         members
             .iter()
             .all(|member| !member.is_learner && member.id != old_id)
     );
     assert_eq!(members.len(), 3);
-    eventually("put", || healed.put("after", "healing").is_ok());
+    eventually("put", || healing_member.put("after", "healing").is_ok());
     let hash = |member: &MemberProcess| {
         member
             .call(HashKvRequest { revision: 0 })
@@ -90,11 +91,10 @@ fn assert_heals(healed: &mut MemberProcess, other: &MemberProcess, old_id: u64) 
             .ok()
     };
     eventually("equal", || {
-        hash(healed).is_some_and(|healed_hash| hash(other) == Some(healed_hash))
+        hash(healing_member).is_some_and(|healed_hash| hash(peer) == Some(healed_hash))
     });
     eventually("without alarms", || {
-        other
-            .call(AlarmRequest::default())
+        peer.call(AlarmRequest::default())
             .is_ok_and(|response| response.alarms.is_empty())
     });
 }
@@ -133,13 +133,13 @@ fn a_wiped_or_corrupt_member_rejoins_as_a_voter_and_keeps_its_old_files() {
         }),
     ];
     for (cause, inject_fault) in faults {
-        let old_id = fetch_last_id(&members[0]);
+        let old_id = fetch_last_member_id(&members[0]);
         inject_fault();
-        let mut healed = spawn(&cluster, 2);
-        assert_heals(&mut healed, &members[0], old_id);
+        let mut healing_member = spawn(&cluster, 2);
+        assert_heals(&mut healing_member, &members[0], old_id);
         let metric = format!("node_bin_heals_total{{reason=\"{cause}\"}}");
-        assert_eq!(healed.metric(&metric), Some(1.0));
-        healed.terminate();
+        assert_eq!(healing_member.metric(&metric), Some(1.0));
+        healing_member.terminate();
     }
     let [first, second, member, record] = &file_names(&dir)[..] else {
         panic!("{:?}", file_names(&dir));
@@ -169,22 +169,22 @@ fn bootstrap_needs_all_initial_members_and_a_wiped_member_waits_for_its_cluster(
         member.wait_for_log(SERVING);
     }
     // Querying every member ensures that each one knows that the last member has started.
-    let old_id = members.iter().map(fetch_last_id).max().unwrap();
+    let old_id = members.iter().map(fetch_last_member_id).max().unwrap();
     members.clear();
     fs::remove_dir_all(cluster.default_data_dir(2)).unwrap();
-    let mut wiped = spawn(&cluster, 2);
-    wait_for_readyz_failure(&wiped, "needs all initial members");
+    let mut wiped_member = spawn(&cluster, 2);
+    wait_for_readyz_failure(&wiped_member, "needs all initial members");
     let others = [0, 1].map(|index| spawn(&cluster, index));
-    assert_heals(&mut wiped, &others[0], old_id);
+    assert_heals(&mut wiped_member, &others[0], old_id);
 
     // A voter with an unfinished plan must not withhold the majority.
     let [first, second] = others;
-    drop((second, wiped));
+    drop((second, wiped_member));
     let dir = cluster.default_data_dir(2);
     let plan = fs::read_to_string(dir.join("member.healed")).unwrap();
     let mut plan: serde_json::Value = serde_json::from_str(&plan).unwrap();
     let member_list = first.call(MemberListRequest::default()).unwrap().members;
-    plan["new_id"] = find_last_id(&member_list).into();
+    plan["new_id"] = find_last_member_id(&member_list).into();
     fs::write(dir.join("member.healing"), plan.to_string()).unwrap();
     spawn(&cluster, 2)
         .wait_for_log("healing: this member is already a voter; self-healing is complete");
@@ -195,7 +195,7 @@ fn reinstalled_members_bootstrap_once_the_last_old_one_is_empty_too() {
     let cluster = Cluster::new(3, &FLAGS);
     let mut members = cluster.start();
     eventually("put", || members[2].put("key", "old").is_ok());
-    let last = members.pop();
+    let last_member = members.pop();
     members.clear();
     let reinstall = |index| {
         fs::remove_dir_all(cluster.default_data_dir(index)).unwrap();
@@ -205,7 +205,7 @@ fn reinstalled_members_bootstrap_once_the_last_old_one_is_empty_too() {
     for member in &members {
         wait_for_readyz_failure(member, "waiting for a quorum");
     }
-    drop(last);
+    drop(last_member);
     members.push(reinstall(2));
     for member in &mut members {
         member.wait_for_log(SERVING);
@@ -241,18 +241,21 @@ fn two_corrupt_members_of_five_heal_one_at_a_time() {
         .collect();
     eventually("put", || members[0].put("key", "value").is_ok());
     members.truncate(3);
-    let mut healed = [3, 4].map(|index| {
+    let mut healing_members = [3, 4].map(|index| {
         fs::write(cluster.default_data_dir(index).join(DB_PATH), [1; 8192]).unwrap();
         spawn(&cluster, index)
     });
-    for member in &mut healed {
-        member.wait_for_log(HEALED);
+    for member in &mut healing_members {
+        member.wait_for_log(HEALED_MESSAGE);
     }
-    let current = list_members(&members[0]);
-    let voters = current.iter().filter(|member| !member.is_learner);
+    let current_members = list_members(&members[0]);
+    let voters = current_members.iter().filter(|member| !member.is_learner);
     let is_new_id = voters.map(|voter| !old_ids.contains(&voter.id));
     assert_eq!(
-        (is_new_id.filter(|is_new| *is_new).count(), current.len()),
+        (
+            is_new_id.filter(|is_new| *is_new).count(),
+            current_members.len()
+        ),
         (2, 5)
     );
 }
@@ -288,7 +291,7 @@ fn errors_other_than_corruption_fail_startup_as_without_self_heal() {
 #[test]
 fn healing_resumes_after_each_kill() {
     let (cluster, members) = cluster_with_last_stopped();
-    let old_id = fetch_last_id(&members[0]);
+    let old_id = fetch_last_member_id(&members[0]);
     let dir = cluster.default_data_dir(2);
     fs::write(dir.join(DB_PATH), [0; 8192]).unwrap();
     // At normal speed a learner waits for 10 s, so none of these runs finishes healing.
@@ -297,7 +300,7 @@ fn healing_resumes_after_each_kill() {
         command.arg("--unsafe-upkeep-speed=1");
         MemberProcess::spawn(command, cluster.ports[2]).wait_for_log(line);
     };
-    [MOVED, JOINING, LEARNING]
+    [MOVED_MESSAGE, JOINING_MESSAGE, LEARNING_MESSAGE]
         .into_iter()
         .for_each(run_slowly_until);
     assert_heals(&mut spawn(&cluster, 2), &members[0], old_id);
@@ -316,7 +319,7 @@ fn healing_resumes_after_each_kill() {
 #[ignore = "needs strace"]
 fn the_liveness_probe_keeps_passing_while_the_new_database_is_opened() {
     let (cluster, members) = cluster_with_last_stopped();
-    let old_id = fetch_last_id(&members[0]);
+    let old_id = fetch_last_member_id(&members[0]);
     let dir = cluster.default_data_dir(2);
     fs::remove_dir_all(&dir).unwrap();
     let server = with_self_heal(cluster.command(2));
@@ -327,21 +330,21 @@ fn the_liveness_probe_keeps_passing_while_the_new_database_is_opened() {
         .arg(dir.join(DB_PATH))
         .arg(server.get_program())
         .args(server.get_args());
-    let mut healed = MemberProcess::spawn(strace, cluster.ports[2]);
-    let port = healed.ports.metrics;
+    let mut healing_member = MemberProcess::spawn(strace, cluster.ports[2]);
+    let port = healing_member.ports.metrics;
     eventually("opening", || {
         try_get(port, "/readyz").is_some_and(|(_, body)| body.contains("opening the WAL"))
     });
     assert_eq!(get(port, "/livez").0, 200);
-    healed.wait_for_log(HEALED);
+    healing_member.wait_for_log(HEALED_MESSAGE);
     eventually("ready", || get(port, "/readyz").0 == 200);
-    assert_ne!(fetch_last_id(&members[0]), old_id);
+    assert_ne!(fetch_last_member_id(&members[0]), old_id);
 }
 
 #[test]
 fn without_a_majority_or_after_its_removal_a_member_changes_nothing() {
     let (cluster, mut members) = cluster_with_last_stopped();
-    let old_id = fetch_last_id(&members[0]);
+    let old_id = fetch_last_member_id(&members[0]);
     let dir = cluster.default_data_dir(2);
     members.pop().unwrap().terminate();
     fs::write(dir.join(DB_PATH), [0; 8192]).unwrap();
@@ -357,7 +360,7 @@ fn without_a_majority_or_after_its_removal_a_member_changes_nothing() {
     };
     assert_blocked_by("healthy, 2 needed");
     members.push(cluster.restart(1));
-    assert_eq!(fetch_last_id(&members[0]), old_id);
+    assert_eq!(fetch_last_member_id(&members[0]), old_id);
     eventually("removed", || {
         // Ignore the response; the member list shows whether the removal succeeded.
         let _ = members[0].call(MemberRemoveRequest { id: old_id });
@@ -392,8 +395,8 @@ fn a_wiped_member_whose_flags_list_only_itself_heals_with_the_root_password() {
     let file = cluster.default_data_dir(9);
     fs::write(&file, "root:secret\n").unwrap();
     let mut member = start(&[format!("--self-heal-user-file={}", file.display())]);
-    member.wait_for_log(JOINING);
-    member.wait_for_log(HEALED);
+    member.wait_for_log(JOINING_MESSAGE);
+    member.wait_for_log(HEALED_MESSAGE);
 }
 
 #[test]
@@ -404,7 +407,7 @@ fn a_leader_that_reads_corrupt_data_keeps_voting_until_the_others_have_a_quorum(
     members.pop().unwrap().terminate();
     members.push(spawn(&cluster, 2));
     members[2].wait_for_log(SERVING);
-    let old_id = fetch_last_id(&members[0]);
+    let old_id = fetch_last_member_id(&members[0]);
     let marker = "MARK".repeat(5000);
     eventually("put", || members[2].put("old", &marker).is_ok());
     // Later rows keep subsequent commits from touching the marker's leaf page.
@@ -429,17 +432,17 @@ fn a_leader_that_reads_corrupt_data_keeps_voting_until_the_others_have_a_quorum(
         file.write_all_at(b"x", offset as u64).unwrap();
     }
 
-    let [healthy, corrupted] = &mut members[..] else {
+    let [healthy_member, corrupt_member] = &mut members[..] else {
         panic!("two members run");
     };
-    assert!(corrupted.stream(vec![SnapshotRequest {}]).is_err());
-    eventually("unwell", || corrupted.probes() == [false; 3]);
-    let errors = corrupted.call(StatusRequest {}).unwrap().errors;
+    assert!(corrupt_member.stream(vec![SnapshotRequest {}]).is_err());
+    eventually("unwell", || corrupt_member.probes() == [false; 3]);
+    let errors = corrupt_member.call(StatusRequest {}).unwrap().errors;
     assert!(errors.contains(&"etcdserver: the database of this member is damaged".into()));
-    eventually("handed over", || healthy.is_leader());
+    eventually("handed over", || healthy_member.is_leader());
     eventually("put with its vote", || {
-        healthy.put("after", "damage").is_ok()
+        healthy_member.put("after", "damage").is_ok()
     });
     let _third = cluster.restart(0);
-    assert_heals(corrupted, healthy, old_id);
+    assert_heals(corrupt_member, healthy_member, old_id);
 }

@@ -10,7 +10,7 @@ use testkit::request;
 
 use crate::{
     cluster::Cluster,
-    disk::contents,
+    disk::dir_contents,
     member::{MemberProcess, Ports, SERVING, command, eventually, startup_error, url},
     tool::tool_output,
 };
@@ -82,16 +82,16 @@ impl Fixture {
 
     /// Asserts that startup fails for this reason, that the error mentions the WAL directory, and that no file changes.
     fn assert_start_rejected(&self, reason: &str) {
-        let before = contents(self.temp_dir.path());
+        let before = dir_contents(self.temp_dir.path());
         let error = startup_error(self.command(&[]));
         let mentions_wal = error.contains(path_str(&self.path("wal")));
         assert!(error.contains(reason) && mentions_wal, "{error}");
-        assert!(contents(self.temp_dir.path()) == before, "{error}");
+        assert!(dir_contents(self.temp_dir.path()) == before, "{error}");
     }
 
     /// Zeroes `len` bytes of the WAL, starting at the sector that contains `marker`.
     fn zero_wal(&self, marker: &str, len: usize) {
-        let (path, mut content) = contents(&self.path("wal")).remove(0);
+        let (path, mut content) = dir_contents(&self.path("wal")).remove(0);
         let offset = content
             .windows(marker.len())
             .position(|part| part == marker.as_bytes());
@@ -142,22 +142,23 @@ fn force_new_cluster_fails_if_the_database_is_ahead_of_the_wal() {
     const MESSAGE: &str = "adjusted commit index is ahead of the last WAL entry";
     let fixture = Fixture::populated(&[]);
     fixture.zero_wal("key08", 100_000);
-    let before = contents(fixture.temp_dir.path());
+    let before = dir_contents(fixture.temp_dir.path());
 
     let force_command = fixture.command(&["--force-new-cluster"]);
     let (log, code) = MemberProcess::spawn(force_command, fixture.ports).wait_for_exit();
     assert_eq!(code, Some(1));
     assert!(
-        contents(fixture.temp_dir.path()) == before,
+        dir_contents(fixture.temp_dir.path()) == before,
         "a file has changed"
     );
     let line = log.iter().find(|line| line["msg"] == MESSAGE).unwrap();
     assert_eq!(line["level"], "error");
-    let applied = line["adjusted-commit-index"].as_u64().unwrap();
-    let last = line["last-wal-entry-index"].as_u64().unwrap();
-    let reason = format!("ends at index {last}, but the database has applied index {applied}");
-    let fatal = log.last().unwrap().to_string();
-    assert!(fatal.contains(&reason), "{fatal}");
+    let applied_index = line["adjusted-commit-index"].as_u64().unwrap();
+    let last_index = line["last-wal-entry-index"].as_u64().unwrap();
+    let reason =
+        format!("ends at index {last_index}, but the database has applied index {applied_index}");
+    let fatal_line = log.last().unwrap().to_string();
+    assert!(fatal_line.contains(&reason), "{fatal_line}");
 
     // etcd logs the message only for a forced start.
     let (log, code) = MemberProcess::spawn(fixture.command(&[]), fixture.ports).wait_for_exit();
@@ -295,8 +296,8 @@ fn assert_forces_new_cluster(command: impl Fn() -> std::process::Command, ports:
         command.args(flags);
         let member = MemberProcess::start(command, ports);
         member.put("other", "value").unwrap();
-        let (own_id, ids) = member_ids(&member);
-        assert_eq!((key_count(&member), ids), (10, vec![own_id]));
+        let (local_id, ids) = member_ids(&member);
+        assert_eq!((key_count(&member), ids), (10, vec![local_id]));
     }
 }
 

@@ -20,7 +20,7 @@ fn only_member_id(member: &MemberProcess) -> u64 {
 
 #[test]
 fn the_last_voter_is_not_removed_even_without_the_strict_check() {
-    let mut member = MemberProcess::fresh(&["--strict-reconfig-check=false"]);
+    let mut member = MemberProcess::start_in_temp_dir(&["--strict-reconfig-check=false"]);
     let remove = MemberRemoveRequest {
         id: only_member_id(&member),
     };

@@ -17,13 +17,13 @@ use crate::{
 impl MemberProcess {
     /// Grants a lease and attaches a key of the same name.
     pub(crate) fn grant(&self, id: i64, ttl: i64) {
-        let granted = self.call(LeaseGrantRequest { id, ttl }).unwrap();
-        assert_eq!(granted.ttl, ttl);
+        let response = self.call(LeaseGrantRequest { id, ttl }).unwrap();
+        assert_eq!(response.ttl, ttl);
         self.call(request::leased_put(format!("{id}"), "", id))
             .unwrap();
     }
 
-    /// Renews leases over one stream. Returns the time to live of each.
+    /// Renews leases over one stream. Returns the TTL of each.
     fn renew(&self, ids: &[i64]) -> Result<Vec<i64>, Status> {
         let requests: Vec<_> = ids
             .iter()
@@ -33,7 +33,7 @@ impl MemberProcess {
         Ok(responses.iter().map(|response| response.ttl).collect())
     }
 
-    /// Renews a lease, and tries again if the stream ends. Returns its time to live.
+    /// Renews a lease, and retries once if the stream fails. Returns its TTL.
     #[cfg(feature = "failpoints")]
     pub(crate) fn renew_with_retry(&self, id: i64) -> i64 {
         self.renew(&[id]).or_else(|_| self.renew(&[id])).unwrap()[0]
@@ -77,7 +77,7 @@ fn a_lease_is_renewed_through_every_member_and_restarts_under_the_next_leader() 
     let killed_at = Instant::now();
     drop(members.remove(0));
     let lease = members[0].time_to_live(7).unwrap();
-    // An etcd leader that was only cut off could have renewed the lease for two more election timeouts.
+    // An etcd leader that was merely partitioned could have renewed the lease for two more election timeouts.
     assert!(is_full_since(killed_at, lease.ttl - 2), "{lease:?}");
     members[0].wait_for_log("the leader refuses connections; allowing an early election");
     eventually("gone", || members[0].key_count() == 0);

@@ -37,11 +37,11 @@ fn is_expected(family: &Family) -> bool {
 
 #[test]
 fn a_member_serves_health_and_metrics_and_stops_cleanly() {
-    let data = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let ports = Ports::free();
-    let mut extensive = command("m", &data.path().join("m"), ports);
-    extensive.arg("--metrics=extensive");
-    let mut member = MemberProcess::spawn(extensive, ports);
+    let mut member_command = command("m", &temp_dir.path().join("m"), ports);
+    member_command.arg("--metrics=extensive");
+    let mut member = MemberProcess::spawn(member_command, ports);
     let lines = member.wait_for_log("ready to serve client requests");
     for line in &lines {
         for key in ["level", "ts", "caller", "msg"] {
@@ -56,9 +56,9 @@ fn a_member_serves_health_and_metrics_and_stops_cleanly() {
     }
     member.wait_for_log(SERVING);
 
-    let healthy = (200, "{\"health\":\"true\",\"reason\":\"\"}".to_string());
+    let healthy_response = (200, "{\"health\":\"true\",\"reason\":\"\"}".to_string());
     for port in [ports.client, ports.metrics] {
-        assert_eq!(get(port, "/health"), healthy);
+        assert_eq!(get(port, "/health"), healthy_response);
         assert_eq!(get(port, "/livez"), (200, "ok\n".into()));
         assert_eq!(get(port, "/readyz"), (200, "ok\n".into()));
     }
@@ -92,15 +92,15 @@ fn a_member_serves_health_and_metrics_and_stops_cleanly() {
     assert!(value("etcd_disk_wal_fsync_duration_seconds_count") > 0.0);
     assert_eq!(value("etcd_network_client_grpc_received_bytes_total"), 12.0);
     assert_eq!(value("etcd_server_client_requests_total"), 1.0);
-    let handled: Vec<_> = scrape
+    let handled_samples: Vec<_> = scrape
         .values("grpc_server_handled_total")
         .filter(|sample| sample.value > 0.0)
         .collect();
-    assert_eq!(handled.len(), 1);
+    assert_eq!(handled_samples.len(), 1);
     assert_eq!(
         (
-            handled[0].label("grpc_method"),
-            handled[0].label("grpc_code")
+            handled_samples[0].label("grpc_method"),
+            handled_samples[0].label("grpc_code")
         ),
         (Some("Put"), Some("OK"))
     );
@@ -111,39 +111,42 @@ fn a_member_serves_health_and_metrics_and_stops_cleanly() {
 #[test]
 fn a_port_in_use_is_reported_before_the_disk_is_changed() {
     let occupied_listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let client = occupied_listener.local_addr().unwrap().port();
-    let data = tempfile::tempdir().unwrap();
-    let path = data.path().join("m");
+    let client_port = occupied_listener.local_addr().unwrap().port();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("m");
     let ports = Ports {
-        client,
+        client: client_port,
         ..Ports::free()
     };
     let error = startup_error(command("m", &path, ports));
-    assert!(error.contains(&format!("127.0.0.1:{client}")), "{error}");
+    assert!(
+        error.contains(&format!("127.0.0.1:{client_port}")),
+        "{error}"
+    );
     assert!(!path.exists());
 }
 
 #[test]
 fn a_missing_wal_error_mentions_the_wal_dir_flag() {
     let dir = tempfile::tempdir().unwrap();
-    let data = dir.path().join("m");
+    let data_dir = dir.path().join("m");
     let wal = dir.path().join("wal");
     let wal_flag = format!("--wal-dir={}", wal.display());
-    let mut member = MemberProcess::start_single(&data, &[&wal_flag]);
+    let mut member = MemberProcess::start_single(&data_dir, &[&wal_flag]);
     member.put("key", "value").unwrap();
     assert!(member.terminate().success());
-    let error = startup_error(command("m", &data, member.ports));
+    let error = startup_error(command("m", &data_dir, member.ports));
     assert!(error.contains("--wal-dir"), "{error}");
-    assert!(!data.join("member/wal").exists());
-    MemberProcess::start_single(&data, &[&wal_flag]);
+    assert!(!data_dir.join("member/wal").exists());
+    MemberProcess::start_single(&data_dir, &[&wal_flag]);
 }
 
 /// Name resolution is retried for 30 s, and then the member would exit with 1.
 #[test]
 fn a_signal_stops_a_member_that_waits_for_dns() {
-    let data = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let mut member = MemberProcess::spawn_single(
-        &data.path().join("m"),
+        &temp_dir.path().join("m"),
         &["--initial-cluster", "m=http://a.name.invalid:2380"],
     );
     member.wait_for_log("failed to resolve URL host");
@@ -156,7 +159,7 @@ fn auto_compaction_follows_the_flags() {
         "--auto-compaction-mode=periodic",
         "--auto-compaction-retention=200ms",
     ];
-    let member = MemberProcess::fresh(&flags);
+    let member = MemberProcess::start_in_temp_dir(&flags);
     let revision = (0..5)
         .map(|_| member.put("key", "value").unwrap().header.unwrap().revision)
         .max()
@@ -174,9 +177,9 @@ fn auto_compaction_follows_the_flags() {
 
 #[test]
 fn flags_without_effect_are_logged_at_start() {
-    let data = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let ports = Ports::free();
-    let mut command_line = command("m", &data.path().join("m"), ports);
+    let mut command_line = command("m", &temp_dir.path().join("m"), ports);
     command_line.args([
         "--memory-mlock",
         "--experimental-stop-grpc-service-on-defrag",
@@ -220,10 +223,10 @@ impl Systemd {
 
 #[test]
 fn systemd_is_notified_once_the_member_serves() {
-    let data = tempfile::tempdir().unwrap();
-    let systemd = Systemd::new(data.path());
+    let temp_dir = tempfile::tempdir().unwrap();
+    let systemd = Systemd::new(temp_dir.path());
     let ports = Ports::free();
-    let mut server = command("m", &data.path().join("m"), ports);
+    let mut server = command("m", &temp_dir.path().join("m"), ports);
     server.env("NOTIFY_SOCKET", &systemd.path);
     let _member = MemberProcess::spawn(server, ports);
     while !systemd.recv().starts_with("READY=1\n") {}
@@ -235,18 +238,18 @@ fn systemd_status_lists_the_peers_that_the_first_member_waits_for() {
     let cluster = Cluster::new(2, &[]);
     let dir = tempfile::tempdir().unwrap();
     let systemd = Systemd::new(dir.path());
-    let mut first = cluster.command(0);
-    first.env("NOTIFY_SOCKET", &systemd.path);
-    let _first = MemberProcess::spawn(first, cluster.ports[0]);
-    let missing = url(cluster.ports[1].peer);
-    let status = format!("STATUS=Waiting for other members: {missing}");
+    let mut first_command = cluster.command(0);
+    first_command.env("NOTIFY_SOCKET", &systemd.path);
+    let _first = MemberProcess::spawn(first_command, cluster.ports[0]);
+    let missing_peer_url = url(cluster.ports[1].peer);
+    let status = format!("STATUS=Waiting for other members: {missing_peer_url}");
     assert_eq!(systemd.recv(), status);
     let _second = cluster.restart(1);
     while !systemd.recv().starts_with("READY=1\n") {}
 }
 
 /// The lines with this message.
-fn with_message<'a>(lines: &'a [Value], message: &str) -> Vec<&'a Value> {
+fn lines_with_message<'a>(lines: &'a [Value], message: &str) -> Vec<&'a Value> {
     let lines = lines.iter().filter(|line| line["msg"] == message);
     lines.collect()
 }
@@ -257,7 +260,7 @@ fn slow_requests_are_logged_without_their_values() {
         "--warning-apply-duration=1ns",
         "--warning-unary-request-duration=1ns",
     ];
-    let mut member = MemberProcess::fresh(&flags);
+    let mut member = MemberProcess::start_in_temp_dir(&flags);
     member.put("/pods/a", "confidential").unwrap();
     let range = request::range("/pods/", "/pods0");
     let read = member.call(range);
@@ -268,13 +271,13 @@ fn slow_requests_are_logged_without_their_values() {
     member.send_sigterm();
     let (lines, _) = member.wait_for_exit();
 
-    let slow = with_message(&lines, "apply request took too long");
+    let slow_lines = lines_with_message(&lines, "apply request took too long");
     let slow_line_for = |request: &str| {
-        let line = slow.iter().find(|line| {
+        let line = slow_lines.iter().find(|line| {
             let text = line["request"].as_str().unwrap();
             text.contains(request)
         });
-        *line.unwrap_or_else(|| panic!("no {request} in {slow:#?}"))
+        *line.unwrap_or_else(|| panic!("no {request} in {slow_lines:#?}"))
     };
     let put = slow_line_for(r#"put:<key:"/pods/a" value_size:12 >"#);
     assert_eq!(put["prefix"], "");
@@ -284,7 +287,7 @@ fn slow_requests_are_logged_without_their_values() {
     assert!(response.starts_with("range_response_count:1 size:"));
     assert!(slow_applies >= 3.0, "{slow_applies}");
 
-    let stats = with_message(&lines, "request stats");
+    let stats = lines_with_message(&lines, "request stats");
     let stats_for = |method: &str| stats.iter().find(|line| line["response type"] == method);
     let put = stats_for("/etcdserverpb.KV/Put").unwrap();
     assert_eq!(
@@ -294,7 +297,7 @@ fn slow_requests_are_logged_without_their_values() {
     let read = stats_for("/etcdserverpb.KV/Range").unwrap();
     assert_eq!(read["response count"], 1);
 
-    let apply_failures = with_message(&lines, "failed to apply request");
+    let apply_failures = lines_with_message(&lines, "failed to apply request");
     assert_eq!(apply_failures.len(), 1);
     assert_eq!(
         apply_failures[0]["error"],
@@ -306,10 +309,12 @@ fn slow_requests_are_logged_without_their_values() {
 
 #[test]
 fn the_password_in_discovery_user_is_not_logged() {
-    let data = tempfile::tempdir().unwrap();
-    let lines =
-        MemberProcess::spawn_single(&data.path().join("m"), &["--discovery-user=root:sesame"])
-            .wait_for_log(SERVING);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let lines = MemberProcess::spawn_single(
+        &temp_dir.path().join("m"),
+        &["--discovery-user=root:sesame"],
+    )
+    .wait_for_log(SERVING);
     let text = String::from_iter(lines.iter().map(ToString::to_string));
     assert!(
         text.contains("discovery-user") && !text.contains("sesame"),
@@ -319,9 +324,9 @@ fn the_password_in_discovery_user_is_not_logged() {
 
 #[test]
 fn startup_and_shutdown_log_the_lines_that_harnesses_wait_for() {
-    let data = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let ports = Ports::free();
-    let server = command("m", &data.path().join("m"), ports);
+    let server = command("m", &temp_dir.path().join("m"), ports);
     let mut member = MemberProcess::spawn(server, ports);
     let lines = member.wait_for_log(SERVING);
     let expected = [
@@ -336,15 +341,18 @@ fn startup_and_shutdown_log_the_lines_that_harnesses_wait_for() {
         SERVING,
     ];
     let messages = lines.iter().map(|line| line["msg"].as_str().unwrap());
-    let found: Vec<&str> = messages.filter(|text| expected.contains(text)).collect();
-    assert_eq!(found, expected);
+    let logged_messages: Vec<&str> = messages.filter(|text| expected.contains(text)).collect();
+    assert_eq!(logged_messages, expected);
     let leader = lines.iter().find_map(|line| {
         let message = line["msg"].as_str()?;
         message.strip_suffix(" became leader at term 2")
     });
     let id = leader.unwrap_or_else(|| panic!("no leader in {lines:#?}"));
     let election_message = format!("raft.node: {id} elected leader {id} at term 2");
-    assert_eq!(with_message(&lines, &election_message)[0]["logger"], "raft");
+    assert_eq!(
+        lines_with_message(&lines, &election_message)[0]["logger"],
+        "raft"
+    );
 
     member.send_sigterm();
     let (lines, code) = member.wait_for_exit();
@@ -357,9 +365,9 @@ fn startup_and_shutdown_log_the_lines_that_harnesses_wait_for() {
         "closed etcd server",
     ];
     let messages = lines.iter().map(|line| line["msg"].as_str().unwrap());
-    let found: Vec<&str> = messages.filter(|text| expected.contains(text)).collect();
-    assert_eq!(found, expected);
-    let closed_line = with_message(&lines, "closed etcd server")[0];
+    let logged_messages: Vec<&str> = messages.filter(|text| expected.contains(text)).collect();
+    assert_eq!(logged_messages, expected);
+    let closed_line = lines_with_message(&lines, "closed etcd server")[0];
     assert_eq!(
         (
             &closed_line["name"],

@@ -15,7 +15,7 @@ use testkit::process::Process;
 
 use crate::member::{
     MemberProcess, Ports, SERVING, WAIT_TIMEOUT, command, eventually, get, node_bin_command,
-    try_get, url, wait,
+    try_get, url, wait_for_process,
 };
 
 /// A process whose standard error is a full socket, as when journald hangs.
@@ -36,11 +36,11 @@ impl BlockedLogProcess {
     }
 
     /// Starts a member that also logs to a file, and waits until it serves.
-    fn start_member(data: &Path, ports: Ports) -> BlockedLogProcess {
-        let mut command = command("m", &data.join("m"), ports);
-        command.arg(format!("--log-outputs=stderr,{}/log", data.display()));
+    fn start_member(temp_dir: &Path, ports: Ports) -> BlockedLogProcess {
+        let mut command = command("m", &temp_dir.join("m"), ports);
+        command.arg(format!("--log-outputs=stderr,{}/log", temp_dir.display()));
         let member = BlockedLogProcess::spawn(command);
-        let log = || fs::read_to_string(data.join("log")).unwrap_or_default();
+        let log = || fs::read_to_string(temp_dir.join("log")).unwrap_or_default();
         eventually("serving", || log().contains(SERVING));
         member
     }
@@ -48,15 +48,15 @@ impl BlockedLogProcess {
     /// Sends SIGTERM and returns the exit code.
     fn terminate(&mut self) -> Option<i32> {
         kill_process(Pid::from_child(&self.process.child), Signal::TERM).unwrap();
-        wait(&mut self.process).code()
+        wait_for_process(&mut self.process).code()
     }
 }
 
 #[test]
 fn a_member_with_a_blocked_log_serves_and_exits_on_a_signal() {
-    let data = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let ports = Ports::free();
-    let mut member = BlockedLogProcess::start_member(data.path(), ports);
+    let mut member = BlockedLogProcess::start_member(temp_dir.path(), ports);
     ports.put("key", "value").unwrap();
     assert_eq!(get(ports.client, "/livez").0, 200);
     let metrics = get(ports.metrics, "/metrics").1;
@@ -64,15 +64,15 @@ fn a_member_with_a_blocked_log_serves_and_exits_on_a_signal() {
     assert!(metrics.contains("\nnode_bin_log_backlog_bytes "));
     assert!(!metrics.contains("\nnode_bin_log_backlog_bytes 0\n"));
     assert_eq!(member.terminate(), Some(0));
-    let log = fs::read_to_string(data.path().join("log")).unwrap();
+    let log = fs::read_to_string(temp_dir.path().join("log")).unwrap();
     assert!(log.contains("received signal; shutting down"), "{log}");
 }
 
 #[test]
 fn an_unblocked_log_output_receives_all_lines() {
-    let data = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let ports = Ports::free();
-    let mut member = BlockedLogProcess::start_member(data.path(), ports);
+    let mut member = BlockedLogProcess::start_member(temp_dir.path(), ports);
     let journal = BufReader::new(member.journal.try_clone().unwrap());
     let lines = journal.lines().map(Result::unwrap);
     let mut lines = lines.filter(|line| !line.is_empty());
@@ -85,8 +85,8 @@ fn an_unblocked_log_output_receives_all_lines() {
     }
     kill_process(Pid::from_child(&member.process.child), Signal::TERM).unwrap();
     journal_lines.extend(lines);
-    assert!(wait(&mut member.process).success());
-    let log = fs::read_to_string(data.path().join("log")).unwrap();
+    assert!(wait_for_process(&mut member.process).success());
+    let log = fs::read_to_string(temp_dir.path().join("log")).unwrap();
     let mut file_lines: Vec<&str> = log.lines().collect();
     // Lines that two threads log at the same time may be in either order.
     file_lines.sort_unstable();
@@ -96,14 +96,14 @@ fn an_unblocked_log_output_receives_all_lines() {
 
 #[test]
 fn a_failed_start_exits_even_if_the_log_is_blocked() {
-    let data = tempfile::NamedTempFile::new().unwrap();
-    let mut member = BlockedLogProcess::spawn(command("m", data.path(), Ports::free()));
-    assert_eq!(wait(&mut member.process).code(), Some(1));
+    let temp_file = tempfile::NamedTempFile::new().unwrap();
+    let mut member = BlockedLogProcess::spawn(command("m", temp_file.path(), Ports::free()));
+    assert_eq!(wait_for_process(&mut member.process).code(), Some(1));
 }
 
 #[test]
 fn a_proxy_with_a_blocked_log_serves_and_exits_on_a_signal() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let port = testkit::free_port();
     let mut command = node_bin_command("gateway start");
     command.arg(format!("--endpoints=127.0.0.1:{}", member.ports.client));
@@ -117,13 +117,13 @@ fn a_proxy_with_a_blocked_log_serves_and_exits_on_a_signal() {
 #[cfg(target_os = "linux")]
 fn log_lines_dropped_on_a_full_disk_are_counted() {
     let flags = ["--log-outputs=/dev/full,stderr"];
-    let member = MemberProcess::fresh(&flags);
+    let member = MemberProcess::start_in_temp_dir(&flags);
     let dropped = || member.metric("node_bin_dropped_log_lines_total");
     eventually("counted", || dropped() > Some(0.0));
 }
 
 /// The level and message of each line above the level `info`.
-fn problems(log: &[Value]) -> Vec<String> {
+fn warnings_and_errors(log: &[Value]) -> Vec<String> {
     let text = |value: &Value| value.as_str().unwrap().to_owned();
     let lines = log.iter().filter(|line| line["level"] != "info");
     lines
@@ -140,7 +140,7 @@ fn a_failed_start_logs_etcd_compatible_lines_before_its_own() {
     let occupied_url = url(occupied_listener.local_addr().unwrap().port());
     let file = tempfile::NamedTempFile::new().unwrap();
     let ports = Ports::free();
-    let with_absent_member = format!(
+    let absent_member_flags = format!(
         "--initial-cluster-state=existing --initial-cluster=m={},n={}",
         url(ports.peer),
         url(testkit::free_port())
@@ -156,7 +156,7 @@ fn a_failed_start_logs_etcd_compatible_lines_before_its_own() {
             &[BOOTSTRAP, DISCOVERY],
         ),
         (
-            with_absent_member,
+            absent_member_flags,
             &["warn: failed to get cluster response", BOOTSTRAP, DISCOVERY],
         ),
         (
@@ -168,30 +168,35 @@ fn a_failed_start_logs_etcd_compatible_lines_before_its_own() {
             &["fatal: failed to list data directory"],
         ),
     ] {
-        let data = tempfile::tempdir().unwrap();
-        let mut command = command("m", data.path(), ports);
+        let temp_dir = tempfile::tempdir().unwrap();
+        let mut command = command("m", temp_dir.path(), ports);
         command.args(flags.split(' '));
         let (log, code) = MemberProcess::spawn(command, ports).wait_for_exit();
-        let mut logged = problems(&log);
-        assert_eq!(logged.pop().unwrap(), "fatal: failed to start the member");
-        let last = &logged[logged.len().saturating_sub(expected.len())..];
-        assert_eq!(last, expected, "{flags}");
+        let mut logged_problems = warnings_and_errors(&log);
+        assert_eq!(
+            logged_problems.pop().unwrap(),
+            "fatal: failed to start the member"
+        );
+        let last_problems =
+            &logged_problems[logged_problems.len().saturating_sub(expected.len())..];
+        assert_eq!(last_problems, expected, "{flags}");
         assert_eq!(code, Some(1), "{flags}");
     }
 }
 
 #[test]
 fn questionable_settings_log_the_same_warnings_as_etcd() {
-    let data = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let ports = Ports::free();
-    let mut command = command("default", data.path(), ports);
+    let mut command = command("default", temp_dir.path(), ports);
     command.args([
         "--quota-backend-bytes=8589934593",
         "--max-request-bytes=10485761",
         "--feature-gates=LeaseCheckpoint=true",
     ]);
     command.arg(format!("--initial-cluster=default={}", url(ports.peer)));
-    let logged = problems(&MemberProcess::spawn(command, ports).wait_for_log(SERVING));
+    let logged_problems =
+        warnings_and_errors(&MemberProcess::spawn(command, ports).wait_for_log(SERVING));
     for prefix in [
         "warn: it isn't recommended to use default name, please set a value for --name. Note that",
         "warn: this member has the default name",
@@ -200,22 +205,22 @@ fn questionable_settings_log_the_same_warnings_as_etcd() {
         "warn: Detected that checkpointing is enabled without persistence.",
     ] {
         assert!(
-            logged.iter().any(|line| line.starts_with(prefix)),
-            "{prefix}: {logged:#?}"
+            logged_problems.iter().any(|line| line.starts_with(prefix)),
+            "{prefix}: {logged_problems:#?}"
         );
     }
 }
 
 #[test]
 fn members_with_different_peer_lists_log_an_error_with_both_cluster_ids() {
-    let data = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let ports = [(); 3].map(|()| Ports::free());
     let start = |index: usize, peer_count: usize| {
         let name = format!("n{index}");
         let initial_cluster: Vec<_> = (0..peer_count)
             .map(|index| format!("n{index}={}", url(ports[index].peer)))
             .collect();
-        let mut command = command(&name, &data.path().join(&name), ports[index]);
+        let mut command = command(&name, &temp_dir.path().join(&name), ports[index]);
         command.arg(format!("--initial-cluster={}", initial_cluster.join(",")));
         MemberProcess::spawn(command, ports[index])
     };

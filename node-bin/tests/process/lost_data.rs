@@ -1,4 +1,4 @@
-//! Members that come back with an empty directory, or with an old copy of it.
+//! Tests of members that restart with an empty data directory, or with an old copy of it.
 
 use std::{fs, path::Path, process::Command};
 
@@ -16,7 +16,8 @@ use crate::{
 const REJECTED_STALE_MEMBER: &str =
     "rejected a member of an earlier cluster with the same cluster ID";
 
-/// The command of a member whose flags name itself and those before it, as kubeadm writes them.
+/// Returns the command for a member whose `--initial-cluster` lists only itself and the earlier members, as kubeadm
+/// configures it.
 pub(crate) fn kubeadm_command(cluster: &Cluster, index: usize) -> Command {
     let list = cluster.initial_cluster();
     let list: Vec<&str> = list.split(',').take(index + 1).collect();
@@ -56,7 +57,7 @@ fn assert_has_recovery_hint(reason: &str) {
     assert!(reason.ends_with("runbooks/lost-data.md"), "{reason}");
 }
 
-fn wiped_first_member_stays_down(size: usize) {
+fn assert_wiped_first_member_stays_down(size: usize) {
     let cluster = Cluster::new(size, &[]);
     let mut members = grow_cluster(&cluster);
     assert_eq!(members[0].terminate().code(), Some(0));
@@ -78,19 +79,19 @@ fn wiped_first_member_stays_down(size: usize) {
 
 #[test]
 fn a_wiped_first_member_does_not_bootstrap_a_second_cluster() {
-    wiped_first_member_stays_down(3);
+    assert_wiped_first_member_stays_down(3);
 }
 
 #[test]
 fn a_wiped_first_member_notices_a_cluster_without_a_leader() {
-    wiped_first_member_stays_down(2);
+    assert_wiped_first_member_stays_down(2);
 }
 
 #[test]
 fn a_new_leader_does_not_refill_a_wiped_first_member() {
     let cluster = Cluster::new(3, &[]);
     let mut members = grow_cluster(&cluster);
-    // The outcome of a wrong implementation depends on timing, so try several times.
+    // An incorrect implementation would fail only with certain timing, so try several times.
     for _ in 0..3 {
         members.clear();
         fs::remove_dir_all(cluster.default_data_dir(0)).unwrap();
@@ -124,12 +125,12 @@ fn the_hash_of_a_wiped_first_member_does_not_stop_the_others() {
     members[1].terminate();
     drop(members);
     fs::remove_dir_all(cluster.default_data_dir(0)).unwrap();
-    let wiped = MemberProcess::start(kubeadm_command(&cluster, 0), cluster.ports[0]);
-    wiped.put("key", "stray").unwrap();
+    let wiped_member = MemberProcess::start(kubeadm_command(&cluster, 0), cluster.ports[0]);
+    wiped_member.put("key", "stray").unwrap();
     let mut corrupt_check_command = kubeadm_command(&cluster, 1);
     corrupt_check_command.arg("--feature-gates=InitialCorruptCheck=true");
-    let mut other = MemberProcess::spawn(corrupt_check_command, cluster.ports[1]);
-    other.wait_for_log("initial corruption checking passed; no corruption");
+    let mut other_member = MemberProcess::spawn(corrupt_check_command, cluster.ports[1]);
+    other_member.wait_for_log("initial corruption checking passed; no corruption");
 }
 
 #[test]
@@ -139,18 +140,18 @@ fn a_stale_peer_does_not_stop_a_member_that_has_data() {
     fs::remove_dir_all(cluster.default_data_dir(0)).unwrap();
     let start =
         |index| MemberProcess::spawn(kubeadm_command(&cluster, index), cluster.ports[index]);
-    let mut rebuilt = start(0);
-    rebuilt.wait_for_log(SERVING);
-    rebuilt.put("key", "only copy").unwrap();
-    drop(rebuilt);
+    let mut rebuilt_member = start(0);
+    rebuilt_member.wait_for_log(SERVING);
+    rebuilt_member.put("key", "only copy").unwrap();
+    drop(rebuilt_member);
     let _stale_peer = start(1);
     // After the kill, the write is only in the WAL. The graceful stop then commits it to the database.
     for _ in 0..2 {
-        let mut rebuilt = start(0);
-        rebuilt.wait_for_log(REJECTED_STALE_MEMBER);
-        let response = eventually("read", || rebuilt.call(request::get("key")).ok());
+        let mut rebuilt_member = start(0);
+        rebuilt_member.wait_for_log(REJECTED_STALE_MEMBER);
+        let response = eventually("read", || rebuilt_member.call(request::get("key")).ok());
         assert_eq!(response.count, 1);
-        assert_eq!(rebuilt.terminate().code(), Some(0));
+        assert_eq!(rebuilt_member.terminate().code(), Some(0));
     }
 }
 
@@ -159,24 +160,24 @@ fn a_restored_member_that_met_its_old_cluster_stays_down_until_its_marker_is_del
     let cluster = Cluster::new(3, &[]);
     let mut members = grow_cluster(&cluster);
     let backup = cluster.default_data_dir(9);
-    let data = cluster.default_data_dir(0);
-    let [backup, data] = [&backup, &data].map(|path| path.to_str().unwrap());
+    let data_dir = cluster.default_data_dir(0);
+    let [backup, data_dir] = [&backup, &data_dir].map(|path| path.to_str().unwrap());
     let Ports { client, peer, .. } = cluster.ports[0];
     tool_output(&["snapshot", "save", "--endpoints", &url(client), backup]);
     assert_eq!(members[0].terminate().code(), Some(0));
-    fs::remove_dir_all(data).unwrap();
-    let list = format!("--initial-cluster=n0={}", url(peer));
+    fs::remove_dir_all(data_dir).unwrap();
+    let initial_cluster_flag = format!("--initial-cluster=n0={}", url(peer));
     let peer = url(peer);
-    let urls = format!("--initial-advertise-peer-urls={peer}");
+    let peer_urls_flag = format!("--initial-advertise-peer-urls={peer}");
     tool_output(&[
         "snapshot",
         "restore",
         backup,
         "--data-dir",
-        data,
+        data_dir,
         "--name=n0",
-        &list,
-        &urls,
+        &initial_cluster_flag,
+        &peer_urls_flag,
     ]);
     let reason = startup_error(kubeadm_command(&cluster, 0));
     assert!(reason.contains("has lost data"), "{reason}");
@@ -193,10 +194,10 @@ fn a_restored_member_that_met_its_old_cluster_stays_down_until_its_marker_is_del
 }
 
 /// Restores a snapshot on all but the last member of a cluster.
-fn empty_member_of_a_restored_cluster_stays_down(restore_flags: &[&str]) {
+fn assert_unrestored_member_stays_down(restore_flags: &[&str]) {
     let cluster = Cluster::new(3, &[]);
     let backup = cluster.default_data_dir(9).display().to_string();
-    let source = MemberProcess::fresh(&[]);
+    let source = MemberProcess::start_in_temp_dir(&[]);
     source.put("key", "restored").unwrap();
     let endpoint = url(source.ports.client);
     tool_output(&["snapshot", "save", "--endpoints", &endpoint, &backup]);
@@ -210,11 +211,11 @@ fn empty_member_of_a_restored_cluster_stays_down(restore_flags: &[&str]) {
         restore.args(["--initial-cluster", &cluster.initial_cluster()]);
         output(restore.args(["--initial-advertise-peer-urls", &url(ports.peer)]));
     }
-    // The empty member starts first, so it cannot ask its peers before it bootstraps.
-    let mut empty = cluster.spawn(2);
-    empty.wait_for_log("starting local member");
-    let mut restored = [0, 1].map(|index| cluster.spawn(index));
-    let (log, code) = empty.wait_for_exit();
+    // The empty member starts first, so it cannot query its peers before it bootstraps.
+    let mut empty_member = cluster.spawn(2);
+    empty_member.wait_for_log("starting local member");
+    let mut restored_members = [0, 1].map(|index| cluster.spawn(index));
+    let (log, code) = empty_member.wait_for_exit();
     let is_serving_line = |line: &Value| line["msg"] == SERVING;
     assert!(
         code == Some(1) && !log.iter().any(is_serving_line),
@@ -222,19 +223,21 @@ fn empty_member_of_a_restored_cluster_stays_down(restore_flags: &[&str]) {
     );
     let reason = startup_error(cluster.command(2));
     assert!(reason.contains("restored on every member"), "{reason}");
-    restored[0].wait_for_log(SERVING);
-    let response = eventually("read", || restored[0].call(request::get("key")).ok());
+    restored_members[0].wait_for_log(SERVING);
+    let response = eventually("read", || {
+        restored_members[0].call(request::get("key")).ok()
+    });
     assert_eq!(response.count, 1);
 }
 
 #[test]
 fn a_member_that_was_left_out_of_a_restore_exits() {
-    empty_member_of_a_restored_cluster_stays_down(&[]);
+    assert_unrestored_member_stays_down(&[]);
 }
 
 #[test]
 fn a_member_that_was_left_out_of_a_compacted_restore_exits() {
-    empty_member_of_a_restored_cluster_stays_down(&["--bump-revision=1000", "--mark-compacted"]);
+    assert_unrestored_member_stays_down(&["--bump-revision=1000", "--mark-compacted"]);
 }
 
 #[test]
@@ -259,16 +262,18 @@ fn a_wiped_member_known_to_its_peers_is_rejected_in_both_cluster_states() {
 fn a_late_initial_member_is_not_mistaken_for_a_partial_restore() {
     for is_compacted in [false, true] {
         let cluster = Cluster::new(3, &[]);
-        let mut early = [0, 1].map(|index| cluster.spawn(index));
-        early[0].wait_for_log(SERVING);
+        let mut early_members = [0, 1].map(|index| cluster.spawn(index));
+        early_members[0].wait_for_log(SERVING);
         for key in ["a", "b", "c"] {
-            eventually("put", || early[0].put(key, "value").is_ok());
+            eventually("put", || early_members[0].put(key, "value").is_ok());
         }
         if is_compacted {
-            early[0].call(request::physical_compaction(3)).unwrap();
+            early_members[0]
+                .call(request::physical_compaction(3))
+                .unwrap();
         }
-        let late = cluster.restart(2);
-        let response = eventually("read", || late.call(request::get("c")).ok());
+        let late_member = cluster.restart(2);
+        let response = eventually("read", || late_member.call(request::get("c")).ok());
         assert_eq!(response.count, 1);
     }
 }
@@ -285,15 +290,15 @@ fn a_member_on_an_old_copy_of_its_data_dir_exits() {
     let mut follower = members.pop().unwrap();
     let index = cluster.position(follower.ports);
     let path = cluster.default_data_dir(index);
-    let old = cluster.default_data_dir(9);
+    let old_copy = cluster.default_data_dir(9);
     assert_eq!(follower.terminate().code(), Some(0));
-    copy_dir(&path, &old);
+    copy_dir(&path, &old_copy);
     follower = cluster.restart(index);
     // The response proves that the follower has the entry.
     follower.put("key", "value").unwrap();
     assert_eq!(follower.terminate().code(), Some(0));
     fs::remove_dir_all(&path).unwrap();
-    fs::rename(&old, &path).unwrap();
+    fs::rename(&old_copy, &path).unwrap();
     assert_has_recovery_hint(&startup_error(cluster.command(index)));
     let report = tool_output(&["etcdutl", "repair", "--data-dir", path.to_str().unwrap()]);
     assert!(report.contains("runbooks/lost-data.md"), "{report}");

@@ -5,7 +5,7 @@ mod backup;
 mod client;
 mod client_cancel;
 mod client_locks;
-mod client_tasks;
+mod client_operations;
 mod client_tls;
 mod client_watches;
 mod cluster;

@@ -134,7 +134,7 @@ pub(crate) fn node_bin_command(line: &str) -> Command {
     command
 }
 
-/// The command that starts a member; without further flags, the only one of its cluster.
+/// Returns the command that starts a member. Without further flags, it forms a single-member cluster.
 pub(crate) fn command(name: &str, data_dir: &Path, ports: Ports) -> Command {
     let mut command = node_bin_command("");
     command.args(arguments(name, data_dir, ports));
@@ -144,10 +144,12 @@ pub(crate) fn command(name: &str, data_dir: &Path, ports: Ports) -> Command {
 /// Runs a member that is expected to fail at startup, and returns the reason.
 pub(crate) fn startup_error(command: Command) -> String {
     let (log, code) = MemberProcess::spawn(command, Ports::free()).wait_for_exit();
-    let fatal = log.last().filter(|line| line["level"] == "fatal");
-    let fatal = fatal.unwrap_or_else(|| panic!("no reason given: {log:#?}"));
-    assert_eq!(code, Some(1), "{fatal}");
-    let reason = fatal["error"].as_str().or(fatal["reason"].as_str());
+    let fatal_line = log.last().filter(|line| line["level"] == "fatal");
+    let fatal_line = fatal_line.unwrap_or_else(|| panic!("no reason given: {log:#?}"));
+    assert_eq!(code, Some(1), "{fatal_line}");
+    let reason = fatal_line["error"]
+        .as_str()
+        .or(fatal_line["reason"].as_str());
     reason.unwrap().into()
 }
 
@@ -157,7 +159,7 @@ pub(crate) struct MemberProcess {
     /// The log lines; the channel closes with the process.
     log: mpsc::Receiver<Value>,
     pub ports: Ports,
-    /// The directory of a fresh member. It is deleted after the process has ended.
+    /// The temporary directory of a member started by `start_in_temp_dir`. It is deleted after the process has exited.
     _data_dir: Option<TempDir>,
 }
 
@@ -167,14 +169,14 @@ impl MemberProcess {
         let mut process = Process::start(&mut command).unwrap();
         let pid = process.child.id();
         let stderr = BufReader::new(process.child.stderr.take().unwrap());
-        let (lines, log) = mpsc::channel();
+        let (line_tx, log) = mpsc::channel();
         std::thread::spawn(move || {
             for line in stderr.lines().map_while(Result::ok) {
                 // The test harness shows this only if the test fails.
                 eprintln!("[{pid}] {line}");
                 let line = serde_json::from_str(&line).unwrap_or_else(|_| panic!("{line}"));
                 // The receiver may be gone.
-                let _ = lines.send(line);
+                let _ = line_tx.send(line);
             }
         });
         MemberProcess {
@@ -193,7 +195,7 @@ impl MemberProcess {
     }
 
     /// Like [`Self::start_single`], but in a new temporary directory.
-    pub(crate) fn fresh(flags: &[&str]) -> MemberProcess {
+    pub(crate) fn start_in_temp_dir(flags: &[&str]) -> MemberProcess {
         let data_dir = tempfile::tempdir().unwrap();
         let mut member = MemberProcess::start_single(&data_dir.path().join("m"), flags);
         member._data_dir = Some(data_dir);
@@ -239,12 +241,12 @@ impl MemberProcess {
                 Err(RecvTimeoutError::Timeout) => panic!("it does not end: {lines:#?}"),
             }
         }
-        (lines, wait(&mut self.process).code())
+        (lines, wait_for_process(&mut self.process).code())
     }
 
     pub(crate) fn terminate(&mut self) -> ExitStatus {
         self.send_sigterm();
-        wait(&mut self.process)
+        wait_for_process(&mut self.process)
     }
 
     pub(crate) fn send_sigterm(&self) {
@@ -255,7 +257,8 @@ impl MemberProcess {
         kill_process(Pid::from_child(&self.process.child), signal).unwrap();
     }
 
-    /// Stops the process and waits for that, because its threads can keep running for a while after the signal.
+    /// Suspends the process and waits until it has stopped, because its threads can keep running for a while after the
+    /// signal.
     pub(crate) fn pause(&self) {
         self.signal(Signal::STOP);
         let pid = Pid::from_child(&self.process.child);
@@ -317,7 +320,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// Waits until a process exits. Panics at the deadline.
-pub(crate) fn wait(process: &mut Process) -> ExitStatus {
+pub(crate) fn wait_for_process(process: &mut Process) -> ExitStatus {
     process.wait(WAIT_TIMEOUT).unwrap()
 }
 

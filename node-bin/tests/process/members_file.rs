@@ -1,4 +1,4 @@
-//! Clusters that follow `--members-file`.
+//! Tests of clusters whose membership is managed by `--members-file`.
 
 mod volumes;
 
@@ -93,7 +93,7 @@ impl Machines {
     }
 }
 
-/// Waits until exactly these members exist, and all of them vote.
+/// Waits until the cluster has exactly these members, and all of them are voters.
 fn wait_for_members(member: &MemberProcess, names: &str) {
     eventually_slow(names, || {
         member
@@ -136,7 +136,7 @@ fn a_cluster_grows_shrinks_and_readmits_a_removed_member() {
     let machines = Machines::with_members(&[0]);
     let [mut n0] = machines.start([0]);
     put_key(&n0, "first");
-    let (cluster, old_id) = ids(&n0);
+    let (cluster_id, old_id) = ids(&n0);
     let [n1, n2] = [1, 2].map(|index| machines.spawn(index));
     wait_for_readyz_failure(&n1, "does not list this member");
     machines.write_members_file(&[0, 1, 2]);
@@ -153,7 +153,7 @@ fn a_cluster_grows_shrinks_and_readmits_a_removed_member() {
         assert_eq!(machines.retained_dir_count("n0"), round);
     }
     wait_for_key(&n0, "first");
-    assert!(ids(&n0).0 == cluster && ids(&n2).0 == cluster && ids(&n0).1 != old_id);
+    assert!(ids(&n0).0 == cluster_id && ids(&n2).0 == cluster_id && ids(&n0).1 != old_id);
 }
 
 #[test]
@@ -271,7 +271,7 @@ fn an_interrupted_restore_with_a_separate_wal_is_repeated() {
     let machines = Machines::with_members(&[0])
         .with_file("--initial-snapshot-file", "snapshot")
         .with_file("--wal-dir", "wal");
-    let source = MemberProcess::fresh(&[]);
+    let source = MemberProcess::start_in_temp_dir(&[]);
     put_key(&source, "restored");
     source.etcdctl(&format!(
         "snapshot save {}",
@@ -302,16 +302,16 @@ fn a_snapshot_is_restored_once_and_a_lost_volume_then_heals() {
         Machines::with_members(&[0, 1, 2]).with_file("--initial-snapshot-file", "snapshot");
     let [mut n0, n1, _n2] = [0, 1, 2].map(|index| machines.spawn(index));
     wait_for_readyz_failure(&n0, "waiting for a complete snapshot");
-    let source = MemberProcess::fresh(&[]);
+    let source = MemberProcess::start_in_temp_dir(&[]);
     put_key(&source, "restored");
     source.etcdctl(&format!(
         "snapshot save {}",
         machines.path("saved").display()
     ));
-    let saved = fs::read(machines.path("saved")).unwrap();
-    fs::write(machines.path("snapshot"), &saved[..8192]).unwrap();
+    let snapshot_bytes = fs::read(machines.path("saved")).unwrap();
+    fs::write(machines.path("snapshot"), &snapshot_bytes[..8192]).unwrap();
     wait_for_readyz_failure(&n0, "truncated");
-    fs::write(machines.path("snapshot"), saved).unwrap();
+    fs::write(machines.path("snapshot"), snapshot_bytes).unwrap();
     n0.wait_for_log(SERVING);
     wait_for_members(&n0, "n0 n1 n2");
     put_key(&n1, "later");

@@ -17,7 +17,7 @@ use rustix::process::Signal;
 use testkit::{http_client, request, scrape::Scrape};
 
 use crate::{
-    cluster::{Cluster, leader_first},
+    cluster::{Cluster, move_leader_to_front},
     member::{
         MemberProcess, Ports, SERVING, WAIT_TIMEOUT, eventually_slow, get, send, try_get, url,
     },
@@ -183,12 +183,12 @@ fn generate_load(cluster: &Cluster, leader: &MemberProcess, pending: &mut Pendin
 
     let learner = request::add_learner(url(Ports::free().peer));
     if let Ok(MemberAddResponse {
-        member: Some(added),
+        member: Some(added_member),
         ..
     }) = leader.call(learner)
     {
-        run(&format!("member promote {:x}", added.id));
-        run(&format!("member remove {:x}", added.id));
+        run(&format!("member promote {:x}", added_member.id));
+        run(&format!("member remove {:x}", added_member.id));
     }
 }
 
@@ -202,8 +202,8 @@ fn send_malformed_requests(member: &MemberProcess) {
         vec![wrong_request],
     );
     assert!(result.is_err());
-    let mut plain = TcpStream::connect(("127.0.0.1", ports.client)).unwrap();
-    plain
+    let mut plaintext_stream = TcpStream::connect(("127.0.0.1", ports.client)).unwrap();
+    plaintext_stream
         .write_all(b"\x16\x03\x01 begins a handshake of TLS, at a plain port")
         .unwrap();
     try_get(ports.peer, "/raft/stream/message/1");
@@ -231,7 +231,7 @@ fn send_malformed_requests(member: &MemberProcess) {
     http_client::open("POST", &pipeline, &cluster_headers, body, WAIT_TIMEOUT).unwrap();
 }
 
-/// Makes a follower fall behind the retained log, then takes the quorum away for longer than the request timeout.
+/// Makes a follower fall behind the retained log, then causes a quorum loss that lasts longer than the request timeout.
 fn inject_faults(
     cluster: &Cluster,
     members: &mut Vec<MemberProcess>,
@@ -246,7 +246,7 @@ fn inject_faults(
         follower_ports,
     ));
     members[2].wait_for_log(SERVING);
-    leader_first(members);
+    move_leader_to_front(members);
 
     members[0].signal(Signal::STOP);
     thread::sleep(Duration::from_millis(400));
@@ -283,16 +283,16 @@ fn every_metric_changes_and_fits_its_buckets_under_load_and_faults() {
     let cluster = Cluster::new(3, &flags);
     let mut members = cluster.start();
     let names = declared_metrics().into_iter().map(|metric| metric.name);
-    let exercised = names.filter(|name| {
+    let exercised_names = names.filter(|name| {
         !UNEXERCISED
             .iter()
             .any(|(prefix, _)| name.starts_with(prefix))
     });
-    let mut pending = PendingMetrics(exercised.map(|name| (name, "is missing")).collect());
+    let mut pending = PendingMetrics(exercised_names.map(|name| (name, "is missing")).collect());
     let started = Instant::now();
     while !pending.0.is_empty() {
         assert!(started.elapsed() < TIMEOUT, "{:#?}", pending.0);
-        leader_first(&mut members);
+        move_leader_to_front(&mut members);
         generate_load(&cluster, &members[0], &mut pending);
         send_malformed_requests(&members[0]);
         eventually_slow("without the lease", || {
@@ -313,7 +313,7 @@ fn every_metric_changes_and_fits_its_buckets_under_load_and_faults() {
 
 #[test]
 fn client_supplied_label_values_never_duplicate_a_series() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let port = member.ports.client;
     let texts = [
         "", "a", r"a\", r"a\\", "a\"", r#"a\""#, r"a\n", "\"} 1", "é\t#",
@@ -324,10 +324,10 @@ fn client_supplied_label_values_never_duplicate_a_series() {
         assert_eq!(status, 200, "{text}");
     }
     let scrape = Scrape::parse(&get(port, "/metrics").1).unwrap();
-    let mut seen = BTreeMap::new();
+    let mut values_by_series = BTreeMap::new();
     for sample in &scrape.samples {
-        let earlier = seen.insert((&sample.name, &sample.labels), sample.value);
-        assert_eq!(earlier, None, "{sample:?}");
+        let duplicate = values_by_series.insert((&sample.name, &sample.labels), sample.value);
+        assert_eq!(duplicate, None, "{sample:?}");
     }
     for text in texts {
         let mut samples = scrape.values("etcd_server_client_requests_total");
@@ -340,7 +340,7 @@ fn client_supplied_label_values_never_duplicate_a_series() {
 
 #[test]
 fn the_backlog_is_empty_after_the_last_commit() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let port = member.ports.client;
     assert_eq!(
         send(port, "POST", "/v3/kv/put", &[], r#"{"key":"YQ=="}"#).status,

@@ -1,4 +1,4 @@
-//! Ordinary mistakes, for which the output must name the real cause.
+//! Tests that the output identifies the real cause of common configuration mistakes.
 
 use std::{fs, io::Write, process::Command};
 
@@ -26,7 +26,7 @@ fn assert_diagnosed(endpoint: &str, cause: &str) {
 
 #[test]
 fn a_peer_port_and_a_port_without_tls_are_recognized() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     assert_diagnosed(&url(member.ports.peer), "looks like a peer port");
     assert_diagnosed(
         &format!("https://127.0.0.1:{}", member.ports.client),
@@ -43,9 +43,9 @@ fn an_expired_certificate_and_a_port_with_tls_are_recognized() {
             ..LEAF
         },
     );
-    let data = tempfile::tempdir().unwrap();
+    let data_dir = tempfile::tempdir().unwrap();
     let ports = Ports::free();
-    let mut command = command("m", data.path(), ports);
+    let mut command = command("m", data_dir.path(), ports);
     command.arg(format!(
         "--listen-client-urls=https://127.0.0.1:{}",
         ports.client
@@ -62,8 +62,9 @@ fn an_expired_certificate_and_a_port_with_tls_are_recognized() {
 #[test]
 fn skipping_the_hash_check_is_not_advised_for_a_truncated_or_compressed_snapshot() {
     let dir = tempfile::tempdir().unwrap();
-    let [file, data] = ["snapshot", "data"].map(|name| dir.path().join(name).display().to_string());
-    MemberProcess::fresh(&[]).etcdctl(&format!("snapshot save {file}"));
+    let [file, data_dir] =
+        ["snapshot", "data"].map(|name| dir.path().join(name).display().to_string());
+    MemberProcess::start_in_temp_dir(&[]).etcdctl(&format!("snapshot save {file}"));
     let snapshot = fs::read(&file).unwrap();
     let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
     gzip.write_all(&snapshot).unwrap();
@@ -75,7 +76,7 @@ fn skipping_the_hash_check_is_not_advised_for_a_truncated_or_compressed_snapshot
         (&snapshot[..snapshot.len() - 1], "truncated"),
     ] {
         fs::write(&file, bytes).unwrap();
-        let error = tool_error(&["snapshot", "restore", &file, "--data-dir", &data]);
+        let error = tool_error(&["snapshot", "restore", &file, "--data-dir", &data_dir]);
         assert!(
             error.contains(cause) && !error.contains("--skip-hash-check"),
             "{error}"

@@ -75,7 +75,7 @@ proptest! {
     }
 
     #[test]
-    fn responses_of_other_members_never_panic(body in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn parsing_arbitrary_peer_responses_never_panics(body in prop::collection::vec(any::<u8>(), 0..200)) {
         let _ = Versions::parse(&body);
         let _ = json::parse_members(&body);
         let _ = Scrape::parse(&String::from_utf8_lossy(&body));

@@ -1,4 +1,4 @@
-//! Profiles, memory and compressed metrics of a member.
+//! Tests of a member's profiling endpoints, memory use and metrics compression.
 
 use std::{
     io::{Read, Write},
@@ -16,18 +16,18 @@ use crate::member::{MemberProcess, Ports, WAIT_TIMEOUT, command, eventually, get
 fn get_gzip(port: u16, path: &str) -> (Response, Vec<u8>) {
     let mut response = send(port, "GET", path, &[("accept-encoding", "gzip")], "");
     let mut decoder = GzDecoder::new(&mut response);
-    let mut plain = Vec::new();
-    decoder.read_to_end(&mut plain).unwrap();
-    (response, plain)
+    let mut body = Vec::new();
+    decoder.read_to_end(&mut body).unwrap();
+    (response, body)
 }
 
 #[test]
 fn a_cpu_profile_names_functions() {
-    let data = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let ports = Ports::free();
-    let mut command = command("m", &data.path().join("m"), ports);
+    let mut command = command("m", &temp_dir.path().join("m"), ports);
     // As in the container image.
-    command.env("TMPDIR", data.path().join("missing"));
+    command.env("TMPDIR", temp_dir.path().join("missing"));
     command.arg("--enable-pprof");
     let member = MemberProcess::start(command, ports);
     let port = ports.client;
@@ -51,18 +51,18 @@ fn a_cpu_profile_names_functions() {
 #[test]
 #[cfg(target_os = "linux")]
 fn profiles_leave_little_memory_behind() {
-    let member = MemberProcess::fresh(&["--enable-pprof"]);
-    let resident = || member.metric("process_resident_memory_bytes").unwrap();
-    let before = resident();
+    let member = MemberProcess::start_in_temp_dir(&["--enable-pprof"]);
+    let resident_bytes = || member.metric("process_resident_memory_bytes").unwrap();
+    let before = resident_bytes();
     for _ in 0..2 {
         get_gzip(member.ports.client, "/debug/pprof/profile?seconds=1");
     }
-    eventually("small again", || resident() < before + 64e6);
+    eventually("small again", || resident_bytes() < before + 64e6);
 }
 
 #[test]
 fn one_profile_runs_at_a_time_and_stops_when_its_client_disconnects() {
-    let member = MemberProcess::fresh(&["--enable-pprof"]);
+    let member = MemberProcess::start_in_temp_dir(&["--enable-pprof"]);
     let request_profile = |seconds: u32| {
         let mut stream = TcpStream::connect(("127.0.0.1", member.ports.client)).unwrap();
         let path = format!("/debug/pprof/profile?seconds={seconds}");
@@ -86,14 +86,14 @@ fn one_profile_runs_at_a_time_and_stops_when_its_client_disconnects() {
 #[test]
 #[cfg(target_os = "linux")]
 fn a_member_disables_transparent_huge_pages() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let status = std::fs::read_to_string(format!("/proc/{}/status", member.pid())).unwrap();
     assert!(status.contains("THP_enabled:\t0"), "{status}");
 }
 
 #[test]
 fn metrics_are_compressed_if_the_client_accepts_gzip() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let (response, text) = get_gzip(member.ports.metrics, "/metrics");
     assert_eq!(response.headers["content-encoding"], "gzip");
     let text = String::from_utf8(text).unwrap();

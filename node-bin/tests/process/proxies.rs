@@ -1,4 +1,4 @@
-//! The two proxies in front of a member.
+//! Tests of `gateway` and `grpc-proxy` in front of a member.
 
 use std::{fs, net::TcpListener, os::unix::process::ExitStatusExt, thread};
 
@@ -17,10 +17,10 @@ use crate::{
 };
 
 /// Starts a proxy in front of these ports.
-pub(crate) fn spawn_proxy(kind: &str, members: &[u16], flags: &[&str]) -> MemberProcess {
+pub(crate) fn spawn_proxy(kind: &str, member_ports: &[u16], flags: &[&str]) -> MemberProcess {
     let ports = Ports::free();
     let mut command = node_bin_command("");
-    let endpoints: Vec<String> = members
+    let endpoints: Vec<String> = member_ports
         .iter()
         .map(|port| format!("127.0.0.1:{port}"))
         .collect();
@@ -34,7 +34,7 @@ pub(crate) fn spawn_proxy(kind: &str, members: &[u16], flags: &[&str]) -> Member
 
 #[test]
 fn the_gateway_forwards_connections_to_a_running_member() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let mut gateway = spawn_proxy("gateway", &[free_port(), member.ports.client], &[]);
     gateway.wait_for_log("ready to proxy client requests");
     for _ in 0..3 {
@@ -51,10 +51,14 @@ fn the_gateway_forwards_connections_to_a_running_member() {
 
 #[test]
 fn the_grpc_proxy_forwards_requests_and_serves_metrics_and_health() {
-    let mut member = MemberProcess::fresh(&[]);
-    let metrics = free_port();
-    let url = format!("--metrics-addr=http://127.0.0.1:{metrics}");
-    let mut proxy = spawn_proxy("grpc-proxy", &[free_port(), member.ports.client], &[&url]);
+    let mut member = MemberProcess::start_in_temp_dir(&[]);
+    let metrics_port = free_port();
+    let metrics_flag = format!("--metrics-addr=http://127.0.0.1:{metrics_port}");
+    let mut proxy = spawn_proxy(
+        "grpc-proxy",
+        &[free_port(), member.ports.client],
+        &[&metrics_flag],
+    );
     proxy.wait_for_log("started gRPC proxy");
 
     proxy.put("key", "value").unwrap();
@@ -69,10 +73,10 @@ fn the_grpc_proxy_forwards_requests_and_serves_metrics_and_health() {
     assert_eq!(members.members[0].client_urls, ["127.0.0.1:23790"]);
 
     // The first endpoint is down, and the metrics always come from the first endpoint.
-    assert_eq!(get(metrics, "/metrics").0, 500);
-    for port in [metrics, proxy.ports.client] {
-        let healthy = (200, "{\"health\":\"true\",\"reason\":\"\"}".into());
-        assert_eq!(get(port, "/health"), healthy);
+    assert_eq!(get(metrics_port, "/metrics").0, 500);
+    for port in [metrics_port, proxy.ports.client] {
+        let healthy_response = (200, "{\"health\":\"true\",\"reason\":\"\"}".into());
+        assert_eq!(get(port, "/health"), healthy_response);
         let proxy_metrics = get(port, "/proxy/metrics").1;
         assert!(
             proxy_metrics.contains("\netcd_grpc_proxy_cache_hits_total 0\n"),
@@ -81,7 +85,7 @@ fn the_grpc_proxy_forwards_requests_and_serves_metrics_and_health() {
         assert_eq!(get(port, "/version").0, 404);
     }
     member.terminate();
-    eventually("unhealthy", || get(metrics, "/health").0 == 503);
+    eventually("unhealthy", || get(metrics_port, "/health").0 == 503);
     let error = proxy.put("key", "value").unwrap_err();
     assert_eq!(error.code(), Code::Unavailable, "{error}");
 }
@@ -90,9 +94,9 @@ fn the_grpc_proxy_forwards_requests_and_serves_metrics_and_health() {
 #[ignore = "needs curl"]
 fn the_grpc_proxy_uses_tls_if_it_has_a_certificate() {
     let curl = Curl::find();
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::start_single(&data.path().join("m"), &[]);
-    let data_dir_flag = format!("--data-dir={}", data.path().display());
+    let temp_dir = tempfile::tempdir().unwrap();
+    let member = MemberProcess::start_single(&temp_dir.path().join("m"), &[]);
+    let data_dir_flag = format!("--data-dir={}", temp_dir.path().display());
     let flags = ["--auto-tls", &data_dir_flag];
     let mut proxy = spawn_proxy("grpc-proxy", &[member.ports.client], &flags);
     proxy.wait_for_log("started gRPC proxy");
@@ -108,16 +112,16 @@ fn the_grpc_proxy_uses_tls_if_it_has_a_certificate() {
 
 #[test]
 fn the_grpc_proxy_fails_over_from_an_unresponsive_member() {
-    let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::start_single(&data.path().join("m"), &[]);
-    let data_dir_flag = format!("--data-dir={}", data.path().display());
+    let temp_dir = tempfile::tempdir().unwrap();
+    let member = MemberProcess::start_single(&temp_dir.path().join("m"), &[]);
+    let data_dir_flag = format!("--data-dir={}", temp_dir.path().display());
     let flags = ["--auto-tls", &data_dir_flag];
     let mut upstream = spawn_proxy("grpc-proxy", &[member.ports.client], &flags);
     upstream.wait_for_log("started gRPC proxy");
-    // It accepts connections, but never answers the TLS handshake.
-    let unresponsive = TcpListener::bind("127.0.0.1:0").unwrap();
+    // This listener accepts connections, but never responds to the TLS handshake.
+    let unresponsive_listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let members = [
-        unresponsive.local_addr().unwrap().port(),
+        unresponsive_listener.local_addr().unwrap().port(),
         upstream.ports.client,
     ];
     let mut proxy = spawn_proxy("grpc-proxy", &members, &["--insecure-skip-tls-verify"]);
@@ -140,7 +144,7 @@ fn the_grpc_proxy_finds_the_other_members() {
     });
 }
 
-/// Writes one file with a key and then its certificate. Returns the flags for it.
+/// Writes a single PEM file with a key followed by its certificate. Returns the `--cert` and `--key` flags for it.
 fn write_key_then_cert(
     files: &TlsFiles,
     authority: &Authority,
@@ -160,12 +164,21 @@ fn the_grpc_proxy_rejects_a_certificate_that_has_a_common_name_or_is_unreadable(
     let authority = Authority::new("ca");
     let files = TlsFiles::new(&authority, LEAF);
     let [cert, key] = write_key_then_cert(&files, &authority, "root");
-    let listen = format!("--listen-addr=127.0.0.1:{}", free_port());
-    let members = format!("--endpoints=127.0.0.1:{}", free_port());
-    let start_error = || tool_error(&["grpc-proxy", "start", &listen, &members, &cert, &key]);
+    let listen_flag = format!("--listen-addr=127.0.0.1:{}", free_port());
+    let endpoints_flag = format!("--endpoints=127.0.0.1:{}", free_port());
+    let start_error = || {
+        tool_error(&[
+            "grpc-proxy",
+            "start",
+            &listen_flag,
+            &endpoints_flag,
+            &cert,
+            &key,
+        ])
+    };
     assert!(start_error().starts_with("cert has non empty Common Name (root)"));
-    let unreadable = "-----BEGIN CERTIFICATE-----\nMAA=\n-----END CERTIFICATE-----\n";
-    files.write("both.pem", authority.issue(LEAF).1 + unreadable);
+    let unreadable_cert = "-----BEGIN CERTIFICATE-----\nMAA=\n-----END CERTIFICATE-----\n";
+    files.write("both.pem", authority.issue(LEAF).1 + unreadable_cert);
     assert!(start_error().contains("both.pem cannot be used"));
 }
 
@@ -235,8 +248,8 @@ fn a_proxy_explains_invalid_flags() {
             "--cert-file",
         ),
     ] {
-        let listen = format!("--listen-addr=127.0.0.1:{}", free_port());
-        let mut command = node_bin_command(&format!("{kind} start {listen} {flag}"));
+        let listen_flag = format!("--listen-addr=127.0.0.1:{}", free_port());
+        let mut command = node_bin_command(&format!("{kind} start {listen_flag} {flag}"));
         let text = try_output(&mut command).expect_err(flag);
         assert!(text.contains(reason), "{flag}: {text}");
     }
@@ -244,11 +257,11 @@ fn a_proxy_explains_invalid_flags() {
 
 #[test]
 fn the_proxies_accept_the_flags_used_in_the_etcd_guides() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let files = TlsFiles::new(&Authority::new("ca"), LEAF);
-    let authority = format!("--trusted-ca-file={}", files.path("ca.pem").display());
+    let ca_flag = format!("--trusted-ca-file={}", files.path("ca.pem").display());
     for line in [
-        &format!("gateway {authority} --insecure-discovery --retry-delay=10s"),
+        &format!("gateway {ca_flag} --insecure-discovery --retry-delay=10s"),
         "grpc-proxy --debug --max-send-bytes=10485760 --max-recv-bytes=10485760",
         "grpc-proxy --resolver-prefix=proxies --resolver-ttl=60 --advertise-client-url=127.0.0.1:1",
         "grpc-proxy --grpc-keepalive-interval=30s --data-dir=unused",
@@ -261,30 +274,30 @@ fn the_proxies_accept_the_flags_used_in_the_etcd_guides() {
 
 #[test]
 fn a_proxy_logs_the_flags_without_effect() {
-    let warned_flags = |kind, flags: &str, ready| {
+    let warned_flags = |kind, flags: &str, ready_message| {
         let flags: Vec<_> = flags.split(' ').collect();
-        let lines = spawn_proxy(kind, &[free_port()], &flags).wait_for_log(ready);
+        let lines = spawn_proxy(kind, &[free_port()], &flags).wait_for_log(ready_message);
         let names = lines.iter().filter_map(|line| line["flag"].as_str());
         names.collect::<Vec<_>>().join(" ")
     };
-    let ready = "started gRPC proxy";
+    let ready_message = "started gRPC proxy";
     let flags = "--debug --max-send-bytes=1 --enable-pprof --grpc-keepalive-min-time=1s --client-crl-file=r";
     assert_eq!(
-        warned_flags("grpc-proxy", flags, ready),
+        warned_flags("grpc-proxy", flags, ready_message),
         "debug max-send-bytes enable-pprof grpc-keepalive-min-time client-crl-file"
     );
     let defaults = "--experimental-leasing-prefix= --experimental-serializable-ordering=false --trusted-ca-file=";
-    assert_eq!(warned_flags("grpc-proxy", defaults, ready), "");
-    let ready = "ready to proxy client requests";
+    assert_eq!(warned_flags("grpc-proxy", defaults, ready_message), "");
+    let ready_message = "ready to proxy client requests";
     assert_eq!(
-        warned_flags("gateway", "--trusted-ca-file=c", ready),
+        warned_flags("gateway", "--trusted-ca-file=c", ready_message),
         "trusted-ca-file"
     );
 }
 
 #[test]
 fn both_proxies_accept_quoted_lists() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let endpoints = format!("--endpoints=\"127.0.0.1:{}\"", member.ports.client);
     let mut gateway = spawn_proxy("gateway", &[], &[&endpoints]);
     gateway.wait_for_log("ready to proxy client requests");

@@ -1,5 +1,5 @@
-//! A client of `grpc-proxy` sees the same behaviour as at a member: with deadlines, with stale tokens, and without a
-//! quorum.
+//! Tests that a client of `grpc-proxy` sees the same behaviour as a client of a member: with deadlines, with stale
+//! tokens, and without a quorum.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -71,7 +71,7 @@ async fn spawn_late_rejecting_server() -> u16 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rejection_after_the_response_headers_fails_over_to_the_next_member() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let members = [spawn_late_rejecting_server().await, member.ports.client];
     // One proxy each, because a proxy sticks to the member that last responded.
     let (_writer_proxy, writer) = start_grpc_proxy(&members, &[]);
@@ -94,8 +94,8 @@ async fn requests_time_out_at_their_deadline_even_if_the_client_does_not_cancel(
         Error::Status { code, .. } => code,
         other => panic!("{other:?}"),
     };
-    let malformed = with_timeout("soon").put("k", "v").await;
-    assert_eq!(code(malformed.unwrap_err()), Code::Internal);
+    let malformed_result = with_timeout("soon").put("k", "v").await;
+    assert_eq!(code(malformed_result.unwrap_err()), Code::Internal);
     drop(members);
     let put = with_timeout("300m").put("k", "late").await;
     assert_eq!(code(put.unwrap_err()), Code::DeadlineExceeded);
@@ -106,21 +106,21 @@ async fn requests_time_out_at_their_deadline_even_if_the_client_does_not_cancel(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slow_watcher_outlasts_its_token() {
-    let member = MemberProcess::fresh(&["--bcrypt-cost=4"]);
+async fn a_slow_watcher_keeps_receiving_events_after_its_token_is_invalidated() {
+    let member = MemberProcess::start_in_temp_dir(&["--bcrypt-cost=4"]);
     let (_proxy, client) = start_grpc_proxy(&[member.ports.client], &[]);
     enable_auth(&client).await;
     let stale_client = as_root(&client, "authorization").await;
-    let mut fast = RawWatch::open(&stale_client, watch_request(0)).await;
-    let mut slow = RawWatch::open(&stale_client, watch_request(0)).await;
+    let mut fast_watch = RawWatch::open(&stale_client, watch_request(0)).await;
+    let mut slow_watch = RawWatch::open(&stale_client, watch_request(0)).await;
     invalidate_tokens(&stale_client).await;
     let root = as_root(&client, "token").await;
     for revision in 2..=17 {
         root.put("k", vec![0; 1 << 20]).await.unwrap();
-        fast.expect_revisions(revision, revision).await;
+        fast_watch.expect_revisions(revision, revision).await;
     }
     sleep(Duration::from_millis(500)).await;
-    slow.expect_revisions(2, 17).await;
+    slow_watch.expect_revisions(2, 17).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -130,7 +130,7 @@ async fn a_stale_token_is_rejected_immediately_in_either_header() {
         "/auth/tests/fixtures/jwt/rsa.pem"
     );
     let token_flag = format!("--auth-token=jwt,sign-method=RS256,priv-key={key}");
-    let member = MemberProcess::fresh(&["--bcrypt-cost=4", &token_flag]);
+    let member = MemberProcess::start_in_temp_dir(&["--bcrypt-cost=4", &token_flag]);
     let (_proxy, client) = start_grpc_proxy(&[member.ports.client], &[]);
     enable_auth(&client).await;
     let token = root_token(&client).await;
@@ -152,43 +152,50 @@ async fn a_stale_token_is_rejected_immediately_in_either_header() {
 async fn watches_start_and_stay_open_without_a_quorum() {
     let cluster = Cluster::new(2, &["--bcrypt-cost=4"]);
     let mut members = cluster.start();
-    let direct = client([members[0].ports.client]);
+    let direct_client = client([members[0].ports.client]);
     let (_proxy, client) = start_grpc_proxy(&[members[0].ports.client, free_port()], &[]);
     enable_auth(&client).await;
     let stale_client = as_root(&client, "token").await;
-    let mut early = RawWatch::open(&stale_client, watch_request(0)).await;
+    let mut early_watch = RawWatch::open(&stale_client, watch_request(0)).await;
     invalidate_tokens(&stale_client).await;
     let token = root_token(&client).await;
     let root = client.with_metadata(headers(&[("token", &token)]));
-    let strict = direct.with_metadata(headers(&[("token", &token), ("hasleader", "true")]));
-    let mut requires_leader = RawWatch::open(&strict, request::watch("other", "", 0)).await;
+    let require_leader_client =
+        direct_client.with_metadata(headers(&[("token", &token), ("hasleader", "true")]));
+    let mut require_leader_watch =
+        RawWatch::open(&require_leader_client, request::watch("other", "", 0)).await;
     root.put("k", "1").await.unwrap();
     members.pop();
     let has_leader = || members[0].metric("etcd_server_has_leader") != Some(0.0);
     eventually("without a leader", || !has_leader());
-    let mut late = RawWatch::open(&root, watch_request(2)).await;
-    late.expect_revisions(2, 2).await;
+    let mut late_watch = RawWatch::open(&root, watch_request(2)).await;
+    late_watch.expect_revisions(2, 2).await;
     // The other watches must outlast an outage that is long enough to close this one.
-    let close_error = requires_leader.next().await.unwrap_err();
+    let close_error = require_leader_watch.next().await.unwrap_err();
     assert_eq!(close_error.to_string(), "etcdserver: no leader");
     let _second = cluster.restart(1);
     eventually("with a leader", has_leader);
     root.put("k", "2").await.unwrap();
-    early.expect_revisions(2, 3).await;
-    late.expect_revisions(3, 3).await;
+    early_watch.expect_revisions(2, 3).await;
+    late_watch.expect_revisions(3, 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_fails_over_from_a_partitioned_member() {
     let cluster = Cluster::new(2, &[]);
-    let data = tempfile::tempdir().unwrap();
+    let data_dir = tempfile::tempdir().unwrap();
     let mut minority = cluster.start();
     minority.pop();
     // This member stands in for the majority.
-    let healthy = MemberProcess::start_single(data.path(), &[]);
-    let (_proxy, proxied) =
-        start_grpc_proxy(&[minority[0].ports.client, healthy.ports.client], &[]);
-    let mut watch = RawWatch::open(&proxied, watch_request(0)).await;
-    client([healthy.ports.client]).put("k", "v").await.unwrap();
+    let healthy_member = MemberProcess::start_single(data_dir.path(), &[]);
+    let (_proxy, proxy_client) = start_grpc_proxy(
+        &[minority[0].ports.client, healthy_member.ports.client],
+        &[],
+    );
+    let mut watch = RawWatch::open(&proxy_client, watch_request(0)).await;
+    client([healthy_member.ports.client])
+        .put("k", "v")
+        .await
+        .unwrap();
     watch.expect_revisions(2, 2).await;
 }

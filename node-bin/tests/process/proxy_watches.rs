@@ -1,4 +1,4 @@
-//! What `grpc-proxy` does beyond forwarding requests: watch coalescing, namespaces and registration.
+//! Tests of the `grpc-proxy` features beyond request forwarding: watch coalescing, namespaces and registration.
 
 use std::time::Duration;
 
@@ -27,8 +27,8 @@ use crate::{
 };
 
 /// Starts a gRPC proxy, and returns it with a client.
-pub(crate) fn start_grpc_proxy(members: &[u16], flags: &[&str]) -> (MemberProcess, Client) {
-    let mut proxy = spawn_proxy("grpc-proxy", members, flags);
+pub(crate) fn start_grpc_proxy(member_ports: &[u16], flags: &[&str]) -> (MemberProcess, Client) {
+    let mut proxy = spawn_proxy("grpc-proxy", member_ports, flags);
     proxy.wait_for_log("started gRPC proxy");
     let client = client([proxy.ports.client]);
     (proxy, client)
@@ -96,7 +96,7 @@ impl RawWatch {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn identical_watches_are_coalesced_and_each_gets_its_own_revisions() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let (_proxy, client) = start_grpc_proxy(&[member.ports.client], &[]);
     let writer = client.clone();
     let writes = tokio::spawn(async move {
@@ -162,9 +162,9 @@ async fn watch_ids_and_progress_match_a_member_and_the_stream_survives_its_resta
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stalled_client_delays_no_other_watcher_and_loses_no_events() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let (_proxy, client) = start_grpc_proxy(&[member.ports.client], &[]);
-    let [mut fast, mut slow] = [
+    let [mut fast_watch, mut slow_watch] = [
         RawWatch::open(&client, watch_request(0)).await,
         RawWatch::open(&client, watch_request(0)).await,
     ];
@@ -175,73 +175,80 @@ async fn a_stalled_client_delays_no_other_watcher_and_loses_no_events() {
     let mut slow_uncoalesced = RawWatch::open(&client, distinct_request).await;
     for revision in 2..=17 {
         client.put("k", vec![0; 1 << 20]).await.unwrap();
-        fast.expect_revisions(revision, revision).await;
+        fast_watch.expect_revisions(revision, revision).await;
     }
     slow_uncoalesced.expect_revisions(2, 17).await;
-    slow.expect_revisions(2, 17).await;
+    slow_watch.expect_revisions(2, 17).await;
     client.put("k", "v").await.unwrap();
-    for watch in [&mut fast, &mut slow] {
+    for watch in [&mut fast_watch, &mut slow_watch] {
         watch.expect_revisions(18, 18).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watcher_is_not_coalesced_into_a_watch_that_its_user_may_not_read() {
-    let member = MemberProcess::fresh(&["--bcrypt-cost=4"]);
+    let member = MemberProcess::start_in_temp_dir(&["--bcrypt-cost=4"]);
     let (proxy, anonymous) = start_grpc_proxy(&[member.ports.client], &[]);
     // This watch was allowed when it started, and has the same credentials as later anonymous ones.
     let _early = anonymous.watch_prefix("k").await.unwrap();
     enable_auth(&anonymous).await;
     let [root, nobody] = ["root", "nobody"].map(|name| client_for_user(name, proxy.ports.client));
-    let mut allowed = root.watch_prefix("k").await.unwrap();
-    for other in [nobody, anonymous] {
-        let error = other.watch_prefix("k").await.unwrap_err();
+    let mut allowed_watch = root.watch_prefix("k").await.unwrap();
+    for denied_client in [nobody, anonymous] {
+        let error = denied_client.watch_prefix("k").await.unwrap_err();
         assert!(error.to_string().contains("etcdserver: "), "{error}");
     }
     root.put("k", "v").await.unwrap();
-    assert_eq!(next_events(&mut allowed).await, ["k=v"]);
+    assert_eq!(next_events(&mut allowed_watch).await, ["k=v"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_of_a_namespace_see_only_its_keys_and_its_proxies() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let flags = [
         "--namespace=n/",
         "--resolver-prefix=proxies",
         "--resolver-ttl=60",
         "--advertise-client-url=a:1",
     ];
-    let (mut proxy, namespaced) = start_grpc_proxy(&[member.ports.client], &flags);
+    let (mut proxy, namespaced_client) = start_grpc_proxy(&[member.ports.client], &flags);
     proxy.wait_for_log("registered session with lease");
-    let proxies = namespaced
+    let proxies = namespaced_client
         .call(MemberListRequest::default())
         .await
         .unwrap()
         .members;
     assert_eq!(proxies[0].client_urls, ["a:1"]);
-    let direct = client([member.ports.client]);
-    let mut watch: Watch = namespaced.watch_prefix("").await.unwrap();
-    for (client, key) in [(&direct, "a"), (&direct, "z"), (&namespaced, "k")] {
+    let direct_client = client([member.ports.client]);
+    let mut watch: Watch = namespaced_client.watch_prefix("").await.unwrap();
+    for (client, key) in [
+        (&direct_client, "a"),
+        (&direct_client, "z"),
+        (&namespaced_client, "k"),
+    ] {
         client.put(key, "v").await.unwrap();
     }
     assert_eq!(next_events(&mut watch).await, ["k=v"]);
-    let lease = namespaced.lease(60).await.unwrap();
+    let lease = namespaced_client.lease(60).await.unwrap();
     let lock = LockRequest {
         name: "l".into(),
         lease: lease.id(),
     };
-    let lock_key = namespaced.call(lock).await.unwrap().key;
+    let lock_key = namespaced_client.call(lock).await.unwrap().key;
     let keys = async |client: &Client| {
         let kvs = client.get_prefix("").await.unwrap().into_iter();
         Vec::from_iter(kvs.map(|pair| String::from_utf8(pair.key.into()).unwrap()))
     };
     let lock_key = String::from_utf8(lock_key.into()).unwrap();
-    assert_eq!(keys(&namespaced).await, ["k", &lock_key, "proxies/a:1"]);
     assert_eq!(
-        keys(&direct).await,
+        keys(&namespaced_client).await,
+        ["k", &lock_key, "proxies/a:1"]
+    );
+    assert_eq!(
+        keys(&direct_client).await,
         ["a", "n/k", &format!("n/{lock_key}"), "n/proxies/a:1", "z"]
     );
-    let empty_key_result = namespaced
+    let empty_key_result = namespaced_client
         .with_timeout(Duration::from_secs(9))
         .call(RangeRequest::default())
         .await;
@@ -271,7 +278,7 @@ async fn a_client_reauthenticates_if_its_watch_cannot_resume_with_its_token() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn many_watchers_of_one_stream_all_get_a_large_event() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let (_proxy, client) = start_grpc_proxy(&[member.ports.client], &[]);
     let mut stream = RawWatch::open(&client, watch_request(0)).await;
     for _ in 1..12 {

@@ -11,8 +11,8 @@ use crate::{
 
 /// Runs `etcdctl` as `root`, and retries until it succeeds, because the cluster may be electing a leader.
 fn as_root(member: &MemberProcess, line: &str) -> String {
-    let mut tool = etcdctl(member.ports, &format!("--user=root:secret {line}"));
-    eventually(line, || try_output(&mut tool).ok())
+    let mut command = etcdctl(member.ports, &format!("--user=root:secret {line}"));
+    eventually(line, || try_output(&mut command).ok())
 }
 
 /// In the fixture, `n1` and `n2` bootstrapped a cluster with a root password, `n3` joined, and `n2` healed after losing

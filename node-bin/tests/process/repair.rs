@@ -58,19 +58,19 @@ fn seeds() -> std::ops::Range<u64> {
 /// The report of a repair, and the content of its output.
 fn repair(source: &Files, flags: &[&str]) -> (String, Option<(StateSummary, Keys)>) {
     let dir = tempfile::tempdir().unwrap();
-    let data = dir.path().join("data");
+    let data_dir = dir.path().join("data");
     let output = dir.path().join("saved.db");
-    fs::create_dir(&data).unwrap();
+    fs::create_dir(&data_dir).unwrap();
     for (path, bytes) in source {
-        fs::create_dir_all(data.join(path).parent().unwrap()).unwrap();
-        fs::write(data.join(path), bytes).unwrap();
+        fs::create_dir_all(data_dir.join(path).parent().unwrap()).unwrap();
+        fs::write(data_dir.join(path), bytes).unwrap();
     }
-    let mut tool = node_bin_command("etcdutl repair --data-dir");
-    tool.arg(&data).arg("--output").arg(&output);
-    let result = tool.args(flags).output().unwrap();
+    let mut command = node_bin_command("etcdutl repair --data-dir");
+    command.arg(&data_dir).arg("--output").arg(&output);
+    let result = command.args(flags).output().unwrap();
     let report = String::from_utf8([result.stdout, result.stderr].concat()).unwrap();
     assert!(
-        read_files(&data) == *source,
+        read_files(&data_dir) == *source,
         "the source has changed: {report}"
     );
     let entry_count = fs::read_dir(dir.path()).unwrap().count();
@@ -102,7 +102,7 @@ fn verified_revision(source: &Files, model: &Model, case: &str) -> Option<i64> {
     let (report, output) = repair(source, &[]);
     let (summary @ (revision, ..), keys) = output?;
     assert!(
-        model.summaries.contains(&summary) && revision <= model.committed,
+        model.summaries.contains(&summary) && revision <= model.committed_revision,
         "{case}: {report}"
     );
     let claim = format!("intact up to revision {revision},");
@@ -127,7 +127,7 @@ fn corrupt(files: &mut Files, model: &Model, rng: &mut SmallRng) -> String {
         _ => rng.random_range(0..used),
     });
     let page = a / PAGE * PAGE;
-    let other = b / PAGE * PAGE;
+    let other_page = b / PAGE * PAGE;
     let kinds = [
         "cut",
         "zeroed",
@@ -154,8 +154,8 @@ fn corrupt(files: &mut Files, model: &Model, rng: &mut SmallRng) -> String {
             .skip(page)
             .take(PAGE)
             .for_each(|byte| *byte = 0),
-        "exchanged" if page.max(other) + PAGE <= bytes.len() => {
-            (0..PAGE).for_each(|index| bytes.swap(page + index, other + index));
+        "exchanged" if page.max(other_page) + PAGE <= bytes.len() => {
+            (0..PAGE).for_each(|index| bytes.swap(page + index, other_page + index));
         }
         "flipped" if a < bytes.len() => bytes[a] ^= 1 << (b % 8),
         _ => drop(files.remove(&path)),
@@ -166,14 +166,14 @@ fn corrupt(files: &mut Files, model: &Model, rng: &mut SmallRng) -> String {
 #[test]
 fn repaired_output_matches_the_model_at_the_reported_revision() {
     let mut cases = 0;
-    let mut saved = 0;
-    let mut complete = 0;
+    let mut recovered = 0;
+    let mut fully_recovered = 0;
     for seed in seeds() {
         let (intact, model) = generate_files(seed);
         let case = format!("seed {seed}");
         assert_eq!(
             verified_revision(&intact, &model, &case),
-            Some(model.committed),
+            Some(model.committed_revision),
             "{case}"
         );
         let rng = &mut SmallRng::seed_from_u64(seed);
@@ -184,12 +184,12 @@ fn repaired_output_matches_the_model_at_the_reported_revision() {
                 .collect();
             let revision = verified_revision(&files, &model, &format!("{case}: {corruptions:?}"));
             cases += 1;
-            saved += usize::from(revision.is_some());
-            complete += usize::from(revision == Some(model.committed));
+            recovered += usize::from(revision.is_some());
+            fully_recovered += usize::from(revision == Some(model.committed_revision));
         }
     }
-    println!("{cases} damaged directories: {saved} saved, {complete} without a loss");
-    assert!(saved * 2 > cases && complete * 4 > cases);
+    println!("{cases} damaged directories: {recovered} saved, {fully_recovered} without a loss");
+    assert!(recovered * 2 > cases && fully_recovered * 4 > cases);
 }
 
 /// The pages of the database that start with a header of this kind.
@@ -219,18 +219,21 @@ fn each_source_is_used_when_the_others_are_gone() {
         let files = with_zeroed_pages(&intact, [meta]);
         assert_eq!(
             verified_revision(&files, &model, "a meta"),
-            Some(model.committed)
+            Some(model.committed_revision)
         );
     }
     let mut files = intact.clone();
     files.retain(|path, _| path == Path::new(DB));
     assert_eq!(verified_revision(&files, &model, "no log"), None);
     let ((revision, ..), keys) = repair(&files, &["--salvage"]).1.unwrap();
-    assert!((2..model.committed).contains(&revision) && keys == model.history[revision as usize]);
-    for (seed, is_saved) in [(0, true), (2, false), (3, true)] {
+    assert!(
+        (2..model.committed_revision).contains(&revision)
+            && keys == model.history[revision as usize]
+    );
+    for (seed, is_recoverable) in [(0, true), (2, false), (3, true)] {
         let (mut files, model) = generate_files(seed);
         files.remove(Path::new(DB));
-        let expected = is_saved.then_some(model.committed);
+        let expected = is_recoverable.then_some(model.committed_revision);
         assert_eq!(
             verified_revision(&files, &model, "no database"),
             expected,
@@ -314,32 +317,35 @@ fn the_wal_reveals_a_changed_value_in_pages_without_checksums() {
 fn the_printed_command_recovers_a_member_that_fails_to_start() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
-    let data = path("data");
-    let saved = path("saved.db");
+    let data_dir = path("data");
+    let snapshot_path = path("saved.db");
     let new_dir = path("new");
-    let member = MemberProcess::start_single(data.as_ref(), &[]);
+    let member = MemberProcess::start_single(data_dir.as_ref(), &[]);
     for key in 0..20 {
         member.put(&format!("key{key}"), "value").unwrap();
     }
-    let repair = ["etcdutl", "repair", "--data-dir", &data, "--output"];
+    let repair = ["etcdutl", "repair", "--data-dir", &data_dir, "--output"];
     let repair_args = |output| [&repair[..], &[output]].concat();
-    assert!(tool_error(&repair_args(&saved)).ends_with("is in use; stop the member first"));
+    assert!(tool_error(&repair_args(&snapshot_path)).ends_with("is in use; stop the member first"));
     let ports: Ports = member.ports;
     drop(member);
-    fs::write(Path::new(&data).join(DB), [0xff; 4 * PAGE]).unwrap();
-    let (log, _) = MemberProcess::spawn(command("m", data.as_ref(), ports), ports).wait_for_exit();
+    fs::write(Path::new(&data_dir).join(DB), [0xff; 4 * PAGE]).unwrap();
+    let (log, _) =
+        MemberProcess::spawn(command("m", data_dir.as_ref(), ports), ports).wait_for_exit();
     let fatal = log.iter().rfind(|line| line["level"] == "fatal").unwrap();
     assert!(fatal["help"].as_str().unwrap().contains("etcdutl repair"));
 
     let path_in_data_dir = path("data/saved.db");
     assert!(tool_error(&repair_args(&path_in_data_dir)).starts_with("--output must be outside"));
-    let report = tool_output(&repair_args(&saved));
+    let report = tool_output(&repair_args(&snapshot_path));
     assert!(
         report.contains("intact up to revision 21, with 20 key(s)"),
         "{report}"
     );
     assert!(report.contains("\"m\" at http://127.0.0.1:"), "{report}");
-    assert!(tool_error(&repair_args(&saved)).ends_with("exists; choose a different --output"));
+    assert!(
+        tool_error(&repair_args(&snapshot_path)).ends_with("exists; choose a different --output")
+    );
     let restore = report.lines().last().unwrap().replace("NEW_DIR", &new_dir);
     tool_output(&restore.split_whitespace().collect::<Vec<_>>());
     let member = MemberProcess::start(command("m", new_dir.as_ref(), ports), ports);
@@ -360,7 +366,7 @@ fn the_report_starts_with_a_verdict_and_the_next_command() {
         files.retain(|path, _| !path.starts_with(part));
         files
     };
-    for (files, verdict, next) in [
+    for (files, verdict, next_step) in [
         (
             generate_files(0).0,
             "no damage",
@@ -399,7 +405,7 @@ fn the_report_starts_with_a_verdict_and_the_next_command() {
             "{report}"
         );
         assert!(
-            summary.split_once("Next:").unwrap().1.contains(next),
+            summary.split_once("Next:").unwrap().1.contains(next_step),
             "{report}"
         );
     }

@@ -13,8 +13,8 @@ use std::{
 use testkit::{http_client, wait};
 
 /// If this variable is set, the test binary runs a member. Each line is an argument.
-const ARGUMENTS: &str = "REPLICATED_STORE_ARGUMENTS";
-const DEADLINE: Duration = Duration::from_secs(300);
+const ARGUMENTS_ENV_VAR: &str = "REPLICATED_STORE_ARGUMENTS";
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 struct KilledOnDrop(Child);
 
@@ -28,15 +28,15 @@ impl Drop for KilledOnDrop {
 /// Repeats a request until it succeeds.
 fn send_with_retry(method: &str, address: &str, path: &str, body: &str) -> String {
     let url = format!("http://{address}/{path}");
-    wait::eventually_within(DEADLINE, &format!("served {url}"), || {
-        let (status, text) = http_client::fetch(method, &url, body, DEADLINE).ok()?;
+    wait::eventually_within(TIMEOUT, &format!("served {url}"), || {
+        let (status, text) = http_client::fetch(method, &url, body, TIMEOUT).ok()?;
         (status == 200).then_some(text)
     })
 }
 
 #[tokio::test]
 async fn a_late_member_gets_a_snapshot_and_all_survive_a_kill() {
-    if let Ok(arguments) = env::var(ARGUMENTS) {
+    if let Ok(arguments) = env::var(ARGUMENTS_ENV_VAR) {
         let result = example::run(&Vec::from_iter(arguments.lines().map(String::from))).await;
         panic!("the member has ended: {result:?}");
     }
@@ -51,11 +51,14 @@ async fn a_late_member_gets_a_snapshot_and_all_survive_a_kill() {
         member
             .args(["replicated_store::", "--nocapture"])
             .stdout(Stdio::null());
-        member.env(ARGUMENTS, format!("{id}\n{dir}/{id}\n{client}\n{peers}"));
+        member.env(
+            ARGUMENTS_ENV_VAR,
+            format!("{id}\n{dir}/{id}\n{client}\n{peers}"),
+        );
         KilledOnDrop(member.spawn().unwrap())
     };
 
-    let first = [1, 2].map(start);
+    let initial_members = [1, 2].map(start);
     send_with_retry("PUT", &clients[0], "kv/first", "1");
     // The second snapshot shows that the log was compacted for the first one.
     let snapshot_count = |id| {
@@ -73,10 +76,10 @@ async fn a_late_member_gets_a_snapshot_and_all_survive_a_kill() {
     };
     let started = std::time::Instant::now();
     while snapshot_count("1").min(snapshot_count("2")) < 2 {
-        assert!(started.elapsed() < DEADLINE, "no snapshots are taken");
+        assert!(started.elapsed() < TIMEOUT, "no snapshots are taken");
         send_with_retry("PUT", &clients[1], "kv/filler", "x");
     }
-    let late = start(3);
+    let late_member = start(3);
     assert_eq!(send_with_retry("GET", &clients[2], "kv/first", ""), "1");
     send_with_retry("PUT", &clients[2], "kv/last", "2");
     let metrics = send_with_retry("GET", &clients[2], "metrics", "");
@@ -89,7 +92,7 @@ async fn a_late_member_gets_a_snapshot_and_all_survive_a_kill() {
         assert!(metrics.contains(name), "{name}: {metrics}");
     }
 
-    drop((first, late));
+    drop((initial_members, late_member));
     let _restarted = [1, 2, 3].map(start);
     for client in &clients {
         assert_eq!(send_with_retry("GET", client, "kv/first", ""), "1");

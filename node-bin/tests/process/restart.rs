@@ -60,7 +60,7 @@ fn members(member: &MemberProcess) -> Vec<(String, bool)> {
 }
 
 #[test]
-fn a_forced_new_cluster_has_every_key() {
+fn force_new_cluster_retains_every_key() {
     let cluster = Cluster::new(3, &[]);
     let mut processes = cluster.start();
     for n in 0..20 {

@@ -47,8 +47,8 @@ fn has_revision(member: &MemberProcess, revision: i64) -> bool {
 }
 
 #[test]
-fn live_data_keeps_the_alarm_on_until_it_is_deleted_and_the_log_names_it() {
-    let mut member = MemberProcess::fresh(&[QUOTA, FAST_MAINTENANCE, LARGE_REQUESTS]);
+fn live_data_at_the_quota_is_logged_and_keeps_the_alarm_active_until_deleted() {
+    let mut member = MemberProcess::start_in_temp_dir(&[QUOTA, FAST_MAINTENANCE, LARGE_REQUESTS]);
     member.put("/registry/pods/a", "small").unwrap();
     fill_with_reports(&member);
     let line = member
@@ -73,11 +73,11 @@ fn live_data_keeps_the_alarm_on_until_it_is_deleted_and_the_log_names_it() {
 }
 
 #[test]
-fn only_kubernetes_loses_history_by_default() {
+fn only_kubernetes_history_is_compacted_at_the_quota_by_default() {
     for key in ["other", "compact_rev_key"] {
-        let data = tempfile::tempdir().unwrap();
+        let data_dir = tempfile::tempdir().unwrap();
         let mut member = MemberProcess::start_single(
-            data.path(),
+            data_dir.path(),
             &[QUOTA, LARGE_REQUESTS, "--auto-defrag=false"],
         );
         member.put(key, "0").unwrap();
@@ -86,7 +86,7 @@ fn only_kubernetes_loses_history_by_default() {
         fill_quota(&member, |_| "key".into());
         member.terminate();
         let mut member =
-            MemberProcess::start_single(data.path(), &[QUOTA, "--unsafe-upkeep-speed=300"]);
+            MemberProcess::start_single(data_dir.path(), &[QUOTA, "--unsafe-upkeep-speed=300"]);
         if key == "other" {
             let line = "key history fills the quota and is not being compacted; set --auto-compaction-retention";
             // The second message comes after ten minutes, which is longer than the history that Kubernetes retains.
@@ -113,7 +113,7 @@ fn kubernetes_history_within_the_retention_is_not_compacted() {
         ],
     ] {
         let flags = [[QUOTA, "--unsafe-upkeep-speed=300"], retention].concat();
-        let mut member = MemberProcess::fresh(&flags);
+        let mut member = MemberProcess::start_in_temp_dir(&flags);
         member.put("compact_rev_key", "0").unwrap();
         fill_quota(&member, |_| "key".into());
         // The second message comes after ten minutes, which is longer than the history that Kubernetes retains.
@@ -128,10 +128,10 @@ fn kubernetes_history_within_the_retention_is_not_compacted() {
 
 #[test]
 fn a_full_member_remembers_the_age_of_its_history_across_restarts() {
-    let data = tempfile::tempdir().unwrap();
-    let ages_file = data.path().join("member/space.ages");
+    let data_dir = tempfile::tempdir().unwrap();
+    let ages_file = data_dir.path().join("member/space.ages");
     let mut member = MemberProcess::start_single(
-        data.path(),
+        data_dir.path(),
         &[QUOTA, FAST_MAINTENANCE, "--auto-compaction-at-quota=1m"],
     );
     fill_quota(&member, |_| "key".into());
@@ -140,7 +140,7 @@ fn a_full_member_remembers_the_age_of_its_history_across_restarts() {
     // No single run lasts as long as the retention period.
     let flags = [QUOTA, FAST_MAINTENANCE, "--auto-compaction-at-quota=3s"];
     let has_compacted = (0..60).any(|_| {
-        let mut member = MemberProcess::start_single(data.path(), &flags);
+        let mut member = MemberProcess::start_single(data_dir.path(), &flags);
         let started = Instant::now();
         eventually("the probe gives up", || {
             started.elapsed() > Duration::from_millis(700)
@@ -150,10 +150,10 @@ fn a_full_member_remembers_the_age_of_its_history_across_restarts() {
         has_compacted
     });
     assert!(has_compacted);
-    let mut member = MemberProcess::start_single(data.path(), &flags);
+    let mut member = MemberProcess::start_single(data_dir.path(), &flags);
     eventually("writable", || member.put("key", "value").is_ok());
     member.terminate();
-    let _member_below_quota = MemberProcess::start_single(data.path(), &flags[1..]);
+    let _member_below_quota = MemberProcess::start_single(data_dir.path(), &flags[1..]);
     eventually("the note is gone", || !ages_file.exists());
 }
 
@@ -177,21 +177,21 @@ fn a_cluster_accepts_several_times_its_quota_without_manual_maintenance() {
 
 #[test]
 fn a_full_database_alarm_clears_after_a_restart_with_a_larger_quota() {
-    let data = tempfile::tempdir().unwrap();
+    let data_dir = tempfile::tempdir().unwrap();
     let mut member =
-        MemberProcess::start_single(data.path(), &[QUOTA, FAST_MAINTENANCE, LARGE_REQUESTS]);
+        MemberProcess::start_single(data_dir.path(), &[QUOTA, FAST_MAINTENANCE, LARGE_REQUESTS]);
     fill_with_reports(&member);
-    let marker_file = data.path().join("member/space.full");
+    let marker_file = data_dir.path().join("member/space.full");
     eventually("marked", || marker_file.exists());
     member.terminate();
-    let member = MemberProcess::start_single(data.path(), &[FAST_MAINTENANCE]);
+    let member = MemberProcess::start_single(data_dir.path(), &[FAST_MAINTENANCE]);
     eventually("writable", || member.put("key", "value").is_ok());
     eventually("unmarked", || !marker_file.exists());
 }
 
 #[test]
 fn an_alarm_from_one_large_put_clears_unless_a_corrupt_alarm_is_active() {
-    let mut member = MemberProcess::fresh(&[QUOTA, "--unsafe-upkeep-speed=100"]);
+    let mut member = MemberProcess::start_in_temp_dir(&[QUOTA, "--unsafe-upkeep-speed=100"]);
     let large = "v".repeat(1_300_000);
     member.put("key", &large).unwrap();
     eventually("written", || {
@@ -216,7 +216,7 @@ fn an_alarm_from_one_large_put_clears_unless_a_corrupt_alarm_is_active() {
 
 #[test]
 fn a_manually_raised_alarm_stays_unless_its_member_is_removed() {
-    let mut member = MemberProcess::fresh(&["--unsafe-upkeep-speed=100"]);
+    let mut member = MemberProcess::start_in_temp_dir(&["--unsafe-upkeep-speed=100"]);
     let learner = request::add_learner(url(Ports::free().peer));
     let add_response = member.call(learner).unwrap();
     let local_id = add_response.header.unwrap().member_id;
@@ -238,7 +238,7 @@ fn a_manually_raised_alarm_stays_unless_its_member_is_removed() {
 #[test]
 fn a_full_prefix_rejects_only_its_own_new_keys() {
     let flags = ["--quota-prefix=/wild/=400kB", "--quota-prefix=/a=b/=1GiB"];
-    let member = MemberProcess::fresh(&flags);
+    let member = MemberProcess::start_in_temp_dir(&flags);
     let value = "v".repeat(10_000);
     let keys = (0..100).take_while(|count| member.put(&format!("/wild/{count}"), &value).is_ok());
     assert!((39..=44).contains(&keys.count()));

@@ -81,7 +81,7 @@ fn members_with_auto_tls_bootstrap_and_join_a_cluster() {
 fn peers_with_the_wrong_scheme_are_logged() {
     let cluster = tls_cluster(1, &["--peer-auto-tls"]);
     let secure = cluster.spawn(0);
-    let plain = MemberProcess::fresh(&[]);
+    let plain = MemberProcess::start_in_temp_dir(&[]);
     let cases = [
         (secure, &b"GET / HTTP/1.1\r\n\r\n"[..], "http"),
         (plain, &[0x16, 3, 1, 2, 0, 1, 0], "https"),

@@ -5,8 +5,8 @@ use std::process::Command;
 use crate::member::{MemberProcess, Ports, node_bin_command, url};
 
 /// Runs a tool. Returns its stdout if it succeeds, and its stderr if it fails.
-pub(crate) fn try_output(tool: &mut Command) -> Result<String, String> {
-    let output = tool.output().unwrap();
+pub(crate) fn try_output(command: &mut Command) -> Result<String, String> {
+    let output = command.output().unwrap();
     if !output.status.success() {
         return Err(String::from_utf8(output.stderr).unwrap());
     }
@@ -14,8 +14,8 @@ pub(crate) fn try_output(tool: &mut Command) -> Result<String, String> {
 }
 
 /// Runs a tool that must succeed, and returns its output.
-pub(crate) fn output(tool: &mut Command) -> String {
-    try_output(tool).unwrap_or_else(|stderr| panic!("{tool:?}: {stderr}"))
+pub(crate) fn output(command: &mut Command) -> String {
+    try_output(command).unwrap_or_else(|stderr| panic!("{command:?}: {stderr}"))
 }
 
 /// The output of the tool with these arguments. It must succeed.

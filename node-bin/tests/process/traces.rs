@@ -101,8 +101,8 @@ async fn handle_export(
     let status = HeaderMap::from_iter([("grpc-status".parse().unwrap(), HeaderValue::from(0))]);
     let empty = Full::new(Bytes::from_static(&[0; 5]));
     let mut response = Response::new(empty.with_trailers(std::future::ready(Some(Ok(status)))));
-    let kind = HeaderValue::from_static("application/grpc");
-    response.headers_mut().insert("content-type", kind);
+    let content_type = HeaderValue::from_static("application/grpc");
+    response.headers_mut().insert("content-type", content_type);
     Ok(response)
 }
 
@@ -129,19 +129,19 @@ fn with_traceparent<Q>(parent: &'static str, request: Q) -> tonic::Request<Q> {
     request
 }
 
-fn start_member(collector: &Collector, data: &tempfile::TempDir, rate: u32) -> MemberProcess {
+fn start_member(collector: &Collector, temp_dir: &tempfile::TempDir, rate: u32) -> MemberProcess {
     let address = format!("--distributed-tracing-address={}", collector.address);
     let rate = format!("--distributed-tracing-sampling-rate={rate}");
     let instance = "--distributed-tracing-instance-id=m1";
     let flags = ["--enable-distributed-tracing", &address, &rate, instance];
-    MemberProcess::start_single(&data.path().join("m"), &flags)
+    MemberProcess::start_single(&temp_dir.path().join("m"), &flags)
 }
 
 #[test]
 fn an_rpc_is_traced_if_its_parent_span_is_sampled() {
     let collector = Collector::start();
-    let data = tempfile::tempdir().unwrap();
-    let mut member = start_member(&collector, &data, 0);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut member = start_member(&collector, &temp_dir, 0);
     member.put("unrecorded", "").unwrap();
     let path = "/etcdserverpb.KV/Put";
     for (key, parent) in [
@@ -205,20 +205,20 @@ fn an_rpc_is_traced_if_its_parent_span_is_sampled() {
 #[test]
 fn rpcs_without_a_parent_span_are_traced_at_the_sampling_rate() {
     let collector = Collector::start();
-    let data = tempfile::tempdir().unwrap();
-    let member = start_member(&collector, &data, 1_000_000);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let member = start_member(&collector, &temp_dir, 1_000_000);
     member.put("key", "value").unwrap();
     let future_read = request::get_at("key", 100);
     member.call(future_read).unwrap_err();
-    let unknown = vec![LeaseKeepAliveRequest { id: 7 }];
-    let responses = member.stream(unknown);
+    let unknown_lease_requests = vec![LeaseKeepAliveRequest { id: 7 }];
+    let responses = member.stream(unknown_lease_requests);
     let responses = responses.unwrap();
     assert_eq!(responses[0].ttl, 0);
-    let unknown: Result<PutResponse, _> = member.ports.send(
+    let downgrade_result: Result<PutResponse, _> = member.ports.send(
         "/etcdserverpb.Maintenance/Downgrade",
         tonic::Request::new(request::put("x", "")),
     );
-    unknown.unwrap_err();
+    downgrade_result.unwrap_err();
 
     let names = [
         "put",
@@ -250,13 +250,13 @@ fn rpcs_without_a_parent_span_are_traced_at_the_sampling_rate() {
 
 #[test]
 fn an_unreachable_collector_blocks_neither_requests_nor_shutdown() {
-    let data = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let (_, requests) = mpsc::channel();
     let unreachable_collector = Collector {
         address: format!("127.0.0.1:{}", testkit::free_port()),
         requests,
     };
-    let mut member = start_member(&unreachable_collector, &data, 1_000_000);
+    let mut member = start_member(&unreachable_collector, &temp_dir, 1_000_000);
     member.put("key", "value").unwrap();
     member.wait_for_log("failed to export traces");
     member.put("key", "value").unwrap();
@@ -267,8 +267,8 @@ fn an_unreachable_collector_blocks_neither_requests_nor_shutdown() {
 #[test]
 fn inner_spans_match_etcd() {
     let collector = Collector::start();
-    let data = tempfile::tempdir().unwrap();
-    let mut member = start_member(&collector, &data, 1_000_000);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut member = start_member(&collector, &temp_dir, 1_000_000);
     let range = |range_end: &'static str, revision| request::range_at("foo", range_end, revision);
     let get = |key| request::op(request::get(key));
     let compare = Compare {

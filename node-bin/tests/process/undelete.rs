@@ -25,12 +25,12 @@ use crate::{
 };
 
 /// The value of the deleted keys. Of the tool's requests, only a write contains it.
-const OLD: &str = "the old value";
+const OLD_VALUE: &str = "the old value";
 
 /// Puts the keys in this order, deletes all keys, and returns the revision just before the deletion.
 fn put_then_delete_all(member: &MemberProcess, keys: impl IntoIterator<Item: AsRef<[u8]>>) -> i64 {
     for key in keys {
-        member.call(request::put(key, OLD)).unwrap();
+        member.call(request::put(key, OLD_VALUE)).unwrap();
     }
     let revision = member.revision();
     member.call(request::delete("\0", "\0")).unwrap();
@@ -43,7 +43,9 @@ fn state(member: &MemberProcess) -> Vec<String> {
     let pairs = records.iter().map(|record| (&record.key, &record.value));
     let formatted =
         pairs.map(|(key, value)| format!("{}={}", key.escape_ascii(), value.escape_ascii()));
-    formatted.map(|pair| pair.replace(OLD, "old")).collect()
+    formatted
+        .map(|pair| pair.replace(OLD_VALUE, "old"))
+        .collect()
 }
 
 /// The counts of a JSON report that are not 0.
@@ -71,18 +73,20 @@ fn assert_fails(result: &Output, reason: &str) {
 }
 
 fn run_undelete(member: &MemberProcess, line: &str) -> Output {
-    let mut tool = etcdctl(member.ports, &format!("undelete {line}"));
-    tool.output().unwrap()
+    let mut command = etcdctl(member.ports, &format!("undelete {line}"));
+    command.output().unwrap()
 }
 
 #[test]
 fn missing_keys_are_restored_from_the_history_and_from_a_file() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("later.db").display().to_string();
     for (lease, key) in [(1, "a/leased"), (2, "a/ended"), (0x1f, "a/lock/1f")] {
         member.call(request::grant_lease(lease, 900)).unwrap();
-        member.call(request::leased_put(key, OLD, lease)).unwrap();
+        member
+            .call(request::leased_put(key, OLD_VALUE, lease))
+            .unwrap();
     }
     member.call(request::put(b"a/\x1b\xff", b"\0")).unwrap();
     let revision = put_then_delete_all(&member, ["a/new", "b", "c"]);
@@ -127,11 +131,13 @@ fn missing_keys_are_restored_from_the_history_and_from_a_file() {
 
 #[test]
 fn overwriting_does_not_take_the_leader_key_from_a_new_leader() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     for lease in [1, 2] {
         member.call(request::grant_lease(lease, 900)).unwrap();
     }
-    member.call(request::leased_put("leader", OLD, 1)).unwrap();
+    member
+        .call(request::leased_put("leader", OLD_VALUE, 1))
+        .unwrap();
     let revision = put_then_delete_all(&member, ["config"]);
     member
         .call(request::leased_put("leader", "new", 2))
@@ -147,7 +153,7 @@ fn overwriting_does_not_take_the_leader_key_from_a_new_leader() {
 
 #[test]
 fn keys_are_restored_in_creation_order_within_the_request_limits() {
-    let member = MemberProcess::fresh(&["--max-txn-ops=3", "--max-request-bytes=2000"]);
+    let member = MemberProcess::start_in_temp_dir(&["--max-txn-ops=3", "--max-request-bytes=2000"]);
     // The put fits, but a transaction that contains its key twice does not.
     member.put(&"k".repeat(600), &"v".repeat(1000)).unwrap();
     member.put("large", &"v".repeat(1800)).unwrap();
@@ -167,12 +173,12 @@ fn keys_are_restored_in_creation_order_within_the_request_limits() {
 
 #[test]
 fn the_printed_command_works_with_permissions_on_only_the_prefix() {
-    let member = MemberProcess::fresh(&["--bcrypt-cost=4"]);
-    let compacted = put_then_delete_all(&member, ["a/compacted"]) + 1;
-    member.call(request::compaction(compacted)).unwrap();
+    let member = MemberProcess::start_in_temp_dir(&["--bcrypt-cost=4"]);
+    let compact_revision = put_then_delete_all(&member, ["a/compacted"]) + 1;
+    member.call(request::compaction(compact_revision)).unwrap();
     member.call(request::grant_lease(1, 900)).unwrap();
     member
-        .call(request::leased_put("a/shared", OLD, 1))
+        .call(request::leased_put("a/shared", OLD_VALUE, 1))
         .unwrap();
     let revision = put_then_delete_all(&member, ["a/1", "a/2", "b"]);
     member.call(request::leased_put("foreign", "", 1)).unwrap();
@@ -211,10 +217,10 @@ fn the_printed_command_works_with_permissions_on_only_the_prefix() {
 
 #[test]
 fn one_printed_command_undoes_all_steps_of_a_script() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     for step in 10..40 {
-        member.put(&format!("{step}/a"), OLD).unwrap();
-        member.put(&format!("{step}/b"), OLD).unwrap();
+        member.put(&format!("{step}/a"), OLD_VALUE).unwrap();
+        member.put(&format!("{step}/b"), OLD_VALUE).unwrap();
     }
     let before = state(&member);
     for step in 10..40 {
@@ -236,14 +242,14 @@ fn without_progress_requests(member: Ports) -> Ports {
     const REQUEST: &[u8] = b"\0\0\0\0\x02\x1a\0";
     const UNKNOWN_FIELD: u8 = 15 << 3 | 2;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    let client = listener.local_addr().unwrap().port();
+    let client_port = listener.local_addr().unwrap().port();
     let copy = |from: &TcpStream, to: &TcpStream| {
         let mut from = from.try_clone().unwrap();
         let mut to = to.try_clone().unwrap();
         thread::spawn(move || {
             let mut buffer = vec![0; 1 << 16];
-            while let Ok(read @ 1..) = from.read(&mut buffer) {
-                let bytes = &mut buffer[..read];
+            while let Ok(len @ 1..) = from.read(&mut buffer) {
+                let bytes = &mut buffer[..len];
                 while let Some(offset) = bytes
                     .windows(REQUEST.len())
                     .position(|window| window == REQUEST)
@@ -256,28 +262,35 @@ fn without_progress_requests(member: Ports) -> Ports {
         });
     };
     thread::spawn(move || {
-        for tool in listener.incoming().flatten() {
+        for client_stream in listener.incoming().flatten() {
             let server = TcpStream::connect((Ipv4Addr::LOCALHOST, member.client)).unwrap();
-            copy(&tool, &server);
-            copy(&server, &tool);
+            copy(&client_stream, &server);
+            copy(&server, &client_stream);
         }
     });
-    Ports { client, ..member }
+    Ports {
+        client: client_port,
+        ..member
+    }
 }
 
 #[test]
 fn the_search_is_complete_behind_a_proxy_that_ignores_progress_requests() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let revision = put_then_delete_all(&member, ["a/1", "a/2", "b"]);
     put_then_delete_all(&member, ["other"]);
-    for (ports, warns) in [
+    for (ports, expects_warning) in [
         (member.ports, false),
         (without_progress_requests(member.ports), true),
     ] {
-        let mut tool = etcdctl(ports, "undelete --prefix a/ -w json");
-        let result = tool.output().unwrap();
+        let mut command = etcdctl(ports, "undelete --prefix a/ -w json");
+        let result = command.output().unwrap();
         let stderr = String::from_utf8_lossy(&result.stderr);
-        assert_eq!(stderr.contains("progress requests"), warns, "{stderr}");
+        assert_eq!(
+            stderr.contains("progress requests"),
+            expects_warning,
+            "{stderr}"
+        );
         let report: Value = serde_json::from_slice(&result.stdout).unwrap();
         let [deletion] = &report["deletions"].as_array().unwrap()[..] else {
             panic!("{report}");
@@ -289,10 +302,10 @@ fn the_search_is_complete_behind_a_proxy_that_ignores_progress_requests() {
 
 #[test]
 fn the_search_notes_that_a_compaction_may_hide_part_of_a_burst() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let keys = ["a/1", "a/2", "a/3"];
     for key in keys {
-        member.put(key, OLD).unwrap();
+        member.put(key, OLD_VALUE).unwrap();
     }
     for key in keys {
         member.call(request::delete(key, "")).unwrap();
@@ -307,7 +320,7 @@ fn the_search_notes_that_a_compaction_may_hide_part_of_a_burst() {
 
 #[test]
 fn errors_suggest_a_fix() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let revision = put_then_delete_all(&member, ["a", "b"]);
     member.call(request::compaction(revision)).unwrap();
     let nospace_alarm = request::alarm(AlarmAction::Activate, 1, AlarmType::Nospace);
@@ -327,7 +340,7 @@ fn errors_suggest_a_fix() {
 
 #[test]
 fn nothing_is_written_if_the_keys_would_exceed_the_quota() {
-    let member = MemberProcess::fresh(&["--quota-backend-bytes=8000000"]);
+    let member = MemberProcess::start_in_temp_dir(&["--quota-backend-bytes=8000000"]);
     for number in 0..50 {
         member
             .put(&format!("{number:02}"), &"v".repeat(100_000))
@@ -360,7 +373,7 @@ fn nothing_is_written_if_the_keys_would_exceed_the_quota() {
 
 #[test]
 fn force_overrides_an_estimate_that_is_too_high() {
-    let member = MemberProcess::fresh(&["--quota-backend-bytes=3000000"]);
+    let member = MemberProcess::start_in_temp_dir(&["--quota-backend-bytes=3000000"]);
     // Two such values are just too large for a page, which is the worst case for etcd.
     for batch in 0..5 {
         let put = |number| request::put(format!("{batch}{number:02}"), [0; 2100]);
@@ -381,13 +394,15 @@ fn force_overrides_an_estimate_that_is_too_high() {
 
 #[test]
 fn a_source_file_must_be_intact_and_its_leases_must_match_the_cluster() {
-    let [member, other] = [(); 2].map(|()| MemberProcess::fresh(&[]));
+    let [member, other] = [(); 2].map(|()| MemberProcess::start_in_temp_dir(&[]));
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("other.db").display().to_string();
     member.call(request::grant_lease(1, 600)).unwrap();
     other.call(request::grant_lease(1, 900)).unwrap();
-    other.call(request::leased_put("leased", OLD, 1)).unwrap();
-    other.put("plain", OLD).unwrap();
+    other
+        .call(request::leased_put("leased", OLD_VALUE, 1))
+        .unwrap();
+    other.put("plain", OLD_VALUE).unwrap();
     other.etcdctl(&format!("snapshot save {file}"));
     let line = format!("--prefix= --from {file} --yes");
     assert_eq!(
@@ -399,17 +414,17 @@ fn a_source_file_must_be_intact_and_its_leases_must_match_the_cluster() {
         "covers revisions 1 to 3",
     );
     let mut bytes = fs::read(&file).unwrap();
-    let value = bytes
-        .windows(OLD.len())
-        .position(|window| window == OLD.as_bytes());
-    bytes[value.unwrap()] ^= 1;
+    let value_offset = bytes
+        .windows(OLD_VALUE.len())
+        .position(|window| window == OLD_VALUE.as_bytes());
+    bytes[value_offset.unwrap()] ^= 1;
     fs::write(&file, bytes).unwrap();
     assert_fails(&run_undelete(&member, &line), "expected sha256");
 }
 
 #[test]
-fn a_closed_output_does_not_stop_the_writes() {
-    let member = MemberProcess::fresh(&["--max-txn-ops=1"]);
+fn a_closed_stdout_does_not_stop_the_writes() {
+    let member = MemberProcess::start_in_temp_dir(&["--max-txn-ops=1"]);
     let revision = put_then_delete_all(&member, ["a", "b"]);
     let line = format!("undelete --prefix= --rev {revision} --yes");
     let (_, output) = io::pipe().unwrap();
@@ -420,7 +435,7 @@ fn a_closed_output_does_not_stop_the_writes() {
 
 /// What happens to the response to the tool's first write.
 #[derive(PartialEq)]
-enum ResponseFate {
+enum ResponseDelivery {
     Delivered,
     Lost,
 }
@@ -429,7 +444,7 @@ enum ResponseFate {
 fn run_with_held_write(
     member: &MemberProcess,
     line: &str,
-    while_held: impl FnOnce(&Child) -> ResponseFate,
+    while_held: impl FnOnce(&Child) -> ResponseDelivery,
 ) -> Output {
     run_with_held_write_in(member, line, &env::temp_dir(), while_held)
 }
@@ -438,7 +453,7 @@ fn run_with_held_write_in(
     member: &MemberProcess,
     line: &str,
     tmpdir: &Path,
-    while_held: impl FnOnce(&Child) -> ResponseFate,
+    while_held: impl FnOnce(&Child) -> ResponseDelivery,
 ) -> Output {
     let (held_tx, held_rx) = mpsc::channel();
     let (release_tx, release_rx) = mpsc::channel();
@@ -449,12 +464,12 @@ fn run_with_held_write_in(
         async move |step: Step<'_>| match step {
             Step::Request(bytes)
                 if bytes
-                    .windows(OLD.len())
-                    .any(|window| window == OLD.as_bytes()) =>
+                    .windows(OLD_VALUE.len())
+                    .any(|window| window == OLD_VALUE.as_bytes()) =>
             {
                 if let Some((held_tx, release_rx)) = first_write_channels.lock().unwrap().take() {
                     held_tx.send(()).unwrap();
-                    is_lost.set(release_rx.recv() == Ok(ResponseFate::Lost));
+                    is_lost.set(release_rx.recv() == Ok(ResponseDelivery::Lost));
                 }
                 true
             }
@@ -467,28 +482,30 @@ fn run_with_held_write_in(
         client: relay.port,
         ..member.ports
     };
-    let mut tool = etcdctl(ports, &format!("undelete --prefix= --yes -w json {line}"));
-    tool.env("TMPDIR", tmpdir);
-    let tool = tool.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let tool = tool.spawn().unwrap();
+    let mut command = etcdctl(ports, &format!("undelete --prefix= --yes -w json {line}"));
+    command.env("TMPDIR", tmpdir);
+    let command = command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let child = command.spawn().unwrap();
     let release_tx = release_tx;
     held_rx.recv_timeout(WAIT_TIMEOUT).unwrap();
-    release_tx.send(while_held(&tool)).unwrap();
-    tool.wait_with_output().unwrap()
+    release_tx.send(while_held(&child)).unwrap();
+    child.wait_with_output().unwrap()
 }
 
 #[test]
 fn writes_and_lease_revocation_between_read_and_write_are_respected() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     member.call(request::grant_lease(1, 900)).unwrap();
-    member.call(request::leased_put("leased", OLD, 1)).unwrap();
+    member
+        .call(request::leased_put("leased", OLD_VALUE, 1))
+        .unwrap();
     let revision = put_then_delete_all(&member, ["a", "b", "c", "d"]);
     member.put("c", "earlier").unwrap();
     member.put("d", "earlier").unwrap();
     let result = run_with_held_write(&member, &format!("--rev {revision} --overwrite"), |_| {
         member.put("a", "later").unwrap();
         member.put("c", "later").unwrap();
-        ResponseFate::Delivered
+        ResponseDelivery::Delivered
     });
     assert_eq!(
         counts(&result.stdout),
@@ -502,7 +519,7 @@ fn writes_and_lease_revocation_between_read_and_write_are_respected() {
     member.call(request::delete("\0", "\0")).unwrap();
     let result = run_with_held_write(&member, &format!("--rev {revision}"), |_| {
         member.etcdctl("lease revoke 1");
-        ResponseFate::Delivered
+        ResponseDelivery::Delivered
     });
     assert_eq!(
         counts(&result.stdout),
@@ -512,10 +529,10 @@ fn writes_and_lease_revocation_between_read_and_write_are_respected() {
 
 #[test]
 fn a_write_whose_response_is_lost_is_applied_once() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let revision = put_then_delete_all(&member, ["a", "b"]);
     let result = run_with_held_write(&member, &format!("--rev {revision}"), |_| {
-        ResponseFate::Lost
+        ResponseDelivery::Lost
     });
     assert!(result.status.success(), "{result:?}");
     assert_eq!(state(&member), ["a=old", "b=old"]);
@@ -523,23 +540,23 @@ fn a_write_whose_response_is_lost_is_applied_once() {
 }
 
 #[test]
-fn a_run_outlasts_a_compaction_and_can_be_interrupted_and_repeated() {
-    let member = MemberProcess::fresh(&["--max-txn-ops=1"]);
+fn undelete_survives_a_compaction_and_can_be_interrupted_and_repeated() {
+    let member = MemberProcess::start_in_temp_dir(&["--max-txn-ops=1"]);
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("later.db").display().to_string();
     let line = format!("--rev {}", put_then_delete_all(&member, ["a", "b", "c"]));
     member.etcdctl(&format!("snapshot save {file}"));
     let result = run_with_held_write(&member, &line, |_| {
         member.call(request::compaction(member.revision())).unwrap();
-        ResponseFate::Delivered
+        ResponseDelivery::Delivered
     });
     assert_eq!(counts(&result.stdout), json!({"create": 3}));
 
     member.call(request::delete("\0", "\0")).unwrap();
     let line = format!("{line} --from {file}");
-    let result = run_with_held_write(&member, &line, |tool| {
-        kill_process(Pid::from_child(tool), Signal::INT).unwrap();
-        ResponseFate::Lost
+    let result = run_with_held_write(&member, &line, |child| {
+        kill_process(Pid::from_child(child), Signal::INT).unwrap();
+        ResponseDelivery::Lost
     });
     assert_fails(&result, "interrupted");
     undelete(&member, &format!("--prefix= --yes {line}"));
@@ -547,24 +564,24 @@ fn a_run_outlasts_a_compaction_and_can_be_interrupted_and_repeated() {
 }
 
 #[test]
-fn no_signal_leaves_the_copied_values_behind() {
-    let member = MemberProcess::fresh(&[]);
+fn no_temporary_file_is_left_after_a_signal() {
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let dir = tempfile::tempdir().unwrap();
     let file_count = || fs::read_dir(&dir).unwrap().count();
     for signal in [Signal::INT, Signal::TERM, Signal::KILL] {
         let key = signal.as_raw().to_string();
         let line = format!("--rev {}", put_then_delete_all(&member, [key]));
-        let result = run_with_held_write_in(&member, &line, dir.path(), |tool| {
+        let result = run_with_held_write_in(&member, &line, dir.path(), |child| {
             // The values are in a file in that directory, but the file has no name.
             if cfg!(target_os = "linux") {
-                let open_fds = fs::read_dir(format!("/proc/{}/fd", tool.id())).unwrap();
+                let open_fds = fs::read_dir(format!("/proc/{}/fd", child.id())).unwrap();
                 let mut paths = open_fds.flatten().flat_map(|fd| fs::read_link(fd.path()));
                 let dir = dir.path().canonicalize().unwrap();
                 assert!(paths.any(|path| path.starts_with(&dir)));
             }
             assert_eq!(file_count(), 0);
-            kill_process(Pid::from_child(tool), signal).unwrap();
-            ResponseFate::Lost
+            kill_process(Pid::from_child(child), signal).unwrap();
+            ResponseDelivery::Lost
         });
         assert!(!result.status.success(), "{result:?}");
         assert_eq!(file_count(), 0);

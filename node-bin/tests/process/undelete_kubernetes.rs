@@ -34,7 +34,7 @@ struct Kubernetes {
 
 impl Kubernetes {
     fn new(prefix: &'static str, flags: &[&str]) -> Kubernetes {
-        let member = MemberProcess::fresh(flags);
+        let member = MemberProcess::start_in_temp_dir(flags);
         let kubernetes = Kubernetes { member, prefix };
         kubernetes.put(&[NAMESPACE], ACTIVE);
         kubernetes.put(&OBJECTS, ACTIVE);
@@ -167,7 +167,7 @@ fn a_stuck_namespace_is_unmarked_and_a_partial_restore_can_be_repeated() {
 fn a_recreated_namespace_keeps_its_new_objects_and_earlier_deletions_are_offered() {
     let kubernetes = Kubernetes::new("/registry", &[]);
     kubernetes.expect_error("--yes", "exists, and was not deleted");
-    let first = kubernetes.member.revision();
+    let first_revision = kubernetes.member.revision();
     kubernetes.empty_namespace();
     kubernetes.delete(&[NAMESPACE]);
     kubernetes.put(&[NAMESPACE, OBJECTS[0]], UPDATED);
@@ -177,7 +177,7 @@ fn a_recreated_namespace_keeps_its_new_objects_and_earlier_deletions_are_offered
 
     kubernetes.empty_namespace();
     let notes = kubernetes.undelete("");
-    let suffix = format!("--kubernetes-namespace shop --rev {first}");
+    let suffix = format!("--kubernetes-namespace shop --rev {first_revision}");
     assert!(matches!(suggested_commands(&notes)[..], [only] if only.ends_with(&suffix)));
 }
 
@@ -227,10 +227,11 @@ fn the_commands_printed_after_a_compaction_export_the_right_file() {
         }
         let target_revision = kubernetes.member.revision();
         kubernetes.compact();
-        let with_revision = kubernetes.expect_error("--rev 5", "--revision 5");
+        let error_with_revision = kubernetes.expect_error("--rev 5", "--revision 5");
         let error = kubernetes.expect_error("--yes", "backup export");
-        let names_revision = error.contains(&format!("the line with revision {target_revision}."));
-        assert_eq!(names_revision, is_stuck, "{error}");
+        let mentions_revision =
+            error.contains(&format!("the line with revision {target_revision}."));
+        assert_eq!(mentions_revision, is_stuck, "{error}");
         let [log, export, undelete] = suggested_commands(&error)[..] else {
             panic!("{error}");
         };
@@ -244,7 +245,7 @@ fn the_commands_printed_after_a_compaction_export_the_right_file() {
         let fields: Vec<_> = line.split_whitespace().collect();
         let variables = [("URL", &*url), ("HISTORY", fields[2]), ("INDEX", fields[4])];
         let restore = format!("{undelete} --yes");
-        let suggested = suggested_commands(&with_revision).into_iter();
+        let suggested = suggested_commands(&error_with_revision).into_iter();
         for command in suggested.chain([export, restore.as_str()]) {
             let result = run_in_shell(command, dir.path(), &variables);
             assert!(result.status.success(), "{command}: {result:?}");
@@ -266,12 +267,12 @@ fn a_renewed_leader_lease_stops_the_restore_unless_it_is_forced() {
     let emptied_state = kubernetes.state();
     for (options, is_forced) in [("--yes", false), ("--yes --force", true)] {
         let mut command = kubernetes.command(options);
-        let mut tool = command.stderr(Stdio::piped()).spawn().unwrap();
+        let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
         eventually("the command exits", || {
             renew(300);
-            tool.try_wait().unwrap().is_some()
+            child.try_wait().unwrap().is_some()
         });
-        let result = tool.wait_with_output().unwrap();
+        let result = child.wait_with_output().unwrap();
         let error = String::from_utf8_lossy(&result.stderr);
         assert!(error.contains("is being renewed"), "{error}");
         assert_eq!(result.status.success(), is_forced);
@@ -317,11 +318,11 @@ fn invalid_selections_are_rejected() {
     let kubernetes = Kubernetes::new("/registry", &[]);
     kubernetes.expect_error("--prefix /registry/", "cannot be combined");
     kubernetes.expect_error("--rev 1", "did not exist at revision 1");
-    let mut tool = etcdctl(
+    let mut command = etcdctl(
         kubernetes.member.ports,
         "undelete --kubernetes-namespace ns/shop",
     );
-    assert_eq!(tool.output().unwrap().status.code(), Some(128));
+    assert_eq!(command.output().unwrap().status.code(), Some(128));
 }
 
 #[test]

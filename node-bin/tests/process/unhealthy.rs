@@ -141,18 +141,18 @@ fn a_follower_with_a_full_disk_rejects_clients_and_recovers() {
 }
 
 /// The only member of a cluster on a small volume.
-fn start_single_on_volume(data: &Path, megabytes: u32, flags: &[&str]) -> MemberProcess {
+fn start_single_on_volume(data_dir: &Path, megabytes: u32, flags: &[&str]) -> MemberProcess {
     let ports = Ports::free();
-    let mut server = command("m", data, ports);
+    let mut server = command("m", data_dir, ports);
     server.arg(SMALL_SEGMENTS).args(flags);
-    MemberProcess::start(on_volume(&server, data, megabytes), ports)
+    MemberProcess::start(on_volume(&server, data_dir, megabytes), ports)
 }
 
 #[test]
 #[ignore = "needs namespaces"]
 fn a_volume_full_of_history_is_freed_by_compaction_and_defragmentation() {
-    let data = tempfile::tempdir().unwrap();
-    let member = start_single_on_volume(data.path(), 64, &[]);
+    let data_dir = tempfile::tempdir().unwrap();
+    let member = start_single_on_volume(data_dir.path(), 64, &[]);
     let value = "v".repeat(100_000);
     // Puts succeed again whenever the WAL has freed space, until the database occupies nearly all of it.
     eventually("full of history", || match member.put("key", &value) {
@@ -179,11 +179,12 @@ fn a_volume_full_of_history_is_freed_by_compaction_and_defragmentation() {
 #[test]
 #[ignore = "needs namespaces"]
 fn backups_fail_immediately_while_the_database_is_out_of_space() {
-    let data = tempfile::tempdir().unwrap();
-    let volume = data.path().join("m");
-    let wal = data.path().join("wal");
-    let wal = format!("--wal-dir={}", wal.display());
-    let member = start_single_on_volume(&volume, 32, &[&wal, "--backend-batch-interval=1h"]);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let volume = temp_dir.path().join("m");
+    let wal_dir = temp_dir.path().join("wal");
+    let wal_dir_flag = format!("--wal-dir={}", wal_dir.display());
+    let member =
+        start_single_on_volume(&volume, 32, &[&wal_dir_flag, "--backend-batch-interval=1h"]);
     member.put("key", &"v".repeat(1_000_000)).unwrap();
     let filler = member.fill_volume(&volume);
     for _ in 0..20 {
@@ -202,24 +203,24 @@ fn backups_fail_immediately_while_the_database_is_out_of_space() {
 fn a_member_restarted_without_a_quorum_serves_status_and_snapshots() {
     let cluster = Cluster::new(3, &["--heartbeat-interval=20", "--election-timeout=200"]);
     let mut members = cluster.start();
-    let mut last = members.pop().unwrap();
-    last.put("key", "value").unwrap();
+    let mut survivor = members.pop().unwrap();
+    survivor.put("key", "value").unwrap();
     drop(members);
-    assert_eq!(last.terminate().code(), Some(0));
+    assert_eq!(survivor.terminate().code(), Some(0));
 
-    let mut last = cluster.spawn(2);
-    let log = last.wait_for_log(
+    let mut survivor = cluster.spawn(2);
+    let log = survivor.wait_for_log(
         "this member is not ready; serving only status requests, snapshots and serializable reads",
     );
     assert!(
         log.iter()
             .all(|line| line["msg"] != "ready to serve client requests")
     );
-    assert_eq!(last.status().errors, ["etcdserver: no leader"]);
-    assert_eq!(last.count_keys(true).unwrap(), 1);
-    assert!(!last.backup().unwrap().is_empty());
-    assert_eq!(last.probes(), [false; 3]);
+    assert_eq!(survivor.status().errors, ["etcdserver: no leader"]);
+    assert_eq!(survivor.count_keys(true).unwrap(), 1);
+    assert!(!survivor.backup().unwrap().is_empty());
+    assert_eq!(survivor.probes(), [false; 3]);
     let _second = cluster.spawn(1);
-    last.wait_for_log("ready to serve client requests");
-    eventually("well", || last.probes() == [true; 3]);
+    survivor.wait_for_log("ready to serve client requests");
+    eventually("well", || survivor.probes() == [true; 3]);
 }

@@ -55,9 +55,9 @@ fn counts(member: &MemberProcess, method: &str, prefix: &str) -> Counts {
 #[test]
 fn du_adds_up_and_agrees_with_the_snapshot_and_the_stopped_member() {
     let dir = tempfile::tempdir().unwrap();
-    let [data, file] =
+    let [data_dir, file] =
         ["data", "snapshot.db"].map(|name| format!("{}/{name}", dir.path().display()));
-    let mut member = MemberProcess::start_single(data.as_ref(), &[]);
+    let mut member = MemberProcess::start_single(data_dir.as_ref(), &[]);
     assert!(member.etcdctl("du").contains("No keys.\n"));
     for key in [
         "/r/a.io/jobs/ci/1",
@@ -98,7 +98,7 @@ fn du_adds_up_and_agrees_with_the_snapshot_and_the_stopped_member() {
     assert!(!text.contains("secret") && !text.contains('\x1b'), "{text}");
 
     member.etcdctl(&format!("snapshot save {file}"));
-    assert!(tool_error(&["etcdutl", "du", &data]).contains("use `etcdctl du`"));
+    assert!(tool_error(&["etcdutl", "du", &data_dir]).contains("use `etcdctl du`"));
     let wrong_tool_output = etcdctl(member.ports, &format!("du {file}"))
         .output()
         .unwrap();
@@ -112,7 +112,7 @@ fn du_adds_up_and_agrees_with_the_snapshot_and_the_stopped_member() {
         r"\x1b\x5b\x32\x4a"
     );
     member.terminate();
-    for path in [&file, &data, &format!("{data}/member/snap")] {
+    for path in [&file, &data_dir, &format!("{data_dir}/member/snap")] {
         let offline: Value = serde_json::from_str(&tool_output(&[
             "etcdutl",
             "du",
@@ -130,7 +130,7 @@ fn du_adds_up_and_agrees_with_the_snapshot_and_the_stopped_member() {
 
 #[test]
 fn requests_of_every_kind_are_counted() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     let put = request::put("/a/1", [0; 5000]);
     let response = member.call(put.clone()).unwrap();
     let usage = counts(&member, "Put", "/a/");
@@ -187,7 +187,7 @@ fn requests_of_every_kind_are_counted() {
 
 #[test]
 fn rejected_watchers_count_as_failed_and_top_does_not_count_itself() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     member.put("/a/1", "").unwrap();
     member.etcdctl("compact 2");
     let fields = [
@@ -218,7 +218,7 @@ fn rejected_watchers_count_as_failed_and_top_does_not_count_itself() {
 
 #[test]
 fn load_on_many_small_groups_is_aggregated_under_their_directory() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     for n in 0..600 {
         member
             .call(request::get(format!("/nodes/h{n}.example.com/status")))
@@ -235,13 +235,13 @@ fn load_on_many_small_groups_is_aggregated_under_their_directory() {
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs many loopback addresses")]
 fn many_small_clients_are_aggregated_under_their_prefix() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     member.put("/single/a", &"v".repeat(1_000_000)).unwrap();
     let length = JSON_RANGE.len();
     let post = format!(
         "POST /v3/kv/range HTTP/1.0\r\nhost: localhost\r\ncontent-length: {length}\r\n\r\n{JSON_RANGE}"
     );
-    let hundred_clients = |first: u32, post: String, port: u16| async move {
+    let run_hundred_clients = |first: u32, post: String, port: u16| async move {
         for client in first..first + 100 {
             let socket = TcpSocket::new_v4().unwrap();
             socket
@@ -255,7 +255,8 @@ fn many_small_clients_are_aggregated_under_their_prefix() {
             stream.read_to_end(&mut Vec::new()).await.unwrap();
         }
     };
-    let tasks = (0..100).map(|task| hundred_clients(task * 100, post.clone(), member.ports.client));
+    let tasks =
+        (0..100).map(|task| run_hundred_clients(task * 100, post.clone(), member.ports.client));
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async { tasks.collect::<JoinSet<_>>().join_all().await });
     let top = etcdctl_json(&member, TOP);
@@ -314,7 +315,7 @@ fn top_combines_members_and_both_commands_work_without_space_or_a_leader() {
 
 #[test]
 fn only_root_sees_the_reports_and_they_name_only_verified_users() {
-    let member = MemberProcess::fresh(&["--bcrypt-cost=4"]);
+    let member = MemberProcess::start_in_temp_dir(&["--bcrypt-cost=4"]);
     for line in [
         "user add root:secret",
         "user add a\x1bpp:secret",
@@ -364,7 +365,7 @@ fn a_namespace_cannot_see_the_reports() {
 
 #[test]
 fn invalid_options_are_explained() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     for (line, reason) in [
         ("top --last=16m", "between 1s and 15m"),
         ("top --last=5", "such as 5m"),
@@ -378,8 +379,10 @@ fn invalid_options_are_explained() {
 
 #[test]
 fn only_the_named_prefixes_have_metrics() {
-    let member =
-        MemberProcess::fresh(&["--metrics-prefix=/top/b/,/top/", "--metrics-prefix=/none/"]);
+    let member = MemberProcess::start_in_temp_dir(&[
+        "--metrics-prefix=/top/b/,/top/",
+        "--metrics-prefix=/none/",
+    ]);
     for key in ["/top/a", "/top/b/1", "/top/b/1", "/top/c", "/unnamed/1"] {
         member.put(key, "value").unwrap();
     }

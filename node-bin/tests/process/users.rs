@@ -68,7 +68,7 @@ const ANN: &str = "ann:pw";
 #[ignore = "needs Go"]
 fn etcdctl_manages_users_and_their_permissions() {
     let etcdctl = Etcdctl::find();
-    let member = MemberProcess::fresh(&[CHEAP_HASHES]);
+    let member = MemberProcess::start_in_temp_dir(&[CHEAP_HASHES]);
     let ctl = Ctl {
         etcdctl,
         member: &member,
@@ -119,7 +119,7 @@ fn etcdctl_authenticates_with_jwt_tokens() {
         "/auth/tests/fixtures/jwt/rsa.pem"
     );
     let token_flag = format!("--auth-token=jwt,sign-method=RS256,priv-key={key}");
-    let member = MemberProcess::fresh(&[CHEAP_HASHES, &token_flag]);
+    let member = MemberProcess::start_in_temp_dir(&[CHEAP_HASHES, &token_flag]);
     let ctl = Ctl {
         etcdctl,
         member: &member,

@@ -20,9 +20,9 @@ fn version_flag_log_and_metrics_report_the_version_and_commit() {
         "{version}"
     );
 
-    let data = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let ports = Ports::free();
-    let mut member = MemberProcess::spawn(command("m", &data.path().join("m"), ports), ports);
+    let mut member = MemberProcess::spawn(command("m", &temp_dir.path().join("m"), ports), ports);
     let log = member.wait_for_log(SERVING);
     assert!(log.iter().any(|line| line["git-sha"] == build), "{log:?}");
     let series = format!("node_bin_build_info{{revision=\"{COMMIT}\",version=\"{VERSION}\"}}");

@@ -62,7 +62,7 @@ impl Socket {
 
 #[test]
 fn a_watch_delivers_events_of_any_size_and_closes_with_its_client_or_its_member() {
-    let mut member = MemberProcess::fresh(&[]);
+    let mut member = MemberProcess::start_in_temp_dir(&[]);
     let mut socket = Socket::open(&member, "/v3/watch", "");
     // The example from RFC 6455.
     assert!(socket.head.contains("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="));
@@ -90,7 +90,7 @@ fn a_watch_delivers_events_of_any_size_and_closes_with_its_client_or_its_member(
 
 #[test]
 fn a_unary_rpc_is_one_message_each_way_and_a_large_request_is_rejected() {
-    let member = MemberProcess::fresh(&[]);
+    let member = MemberProcess::start_in_temp_dir(&[]);
     for key in ["a", "b", "c", "d"] {
         member.put(key, &"v".repeat(1 << 20)).unwrap();
     }
@@ -109,7 +109,7 @@ fn a_unary_rpc_is_one_message_each_way_and_a_large_request_is_rejected() {
 #[test]
 fn tokens_hosts_and_origins_are_checked_as_for_other_requests() {
     let flags = ["--bcrypt-cost=4", "--cors=https://page.example:8443"];
-    let member = MemberProcess::fresh(&flags);
+    let member = MemberProcess::start_in_temp_dir(&flags);
     member.etcdctl("user add root:secret");
     member.etcdctl("auth enable");
     let login = r#"{"name":"root","password":"secret"}"#;
@@ -133,8 +133,8 @@ fn tokens_hosts_and_origins_are_checked_as_for_other_requests() {
         ("Origin: http://member".into(), false),
     ] {
         let mut socket = Socket::open(&member, "/v3/kv/range", &format!("{header}\r\n"));
-        let names_protocol = socket.head.contains("sec-websocket-protocol: Bearer\r\n");
-        assert_eq!(names_protocol, header.contains("Bearer"));
+        let has_protocol_header = socket.head.contains("sec-websocket-protocol: Bearer\r\n");
+        assert_eq!(has_protocol_header, header.contains("Bearer"));
         let response = socket.round_trip(r#"{"key":"aw=="}"#);
         assert_eq!(
             response["header"].is_object(),
@@ -144,7 +144,8 @@ fn tokens_hosts_and_origins_are_checked_as_for_other_requests() {
     }
     let foreign = Socket::open(&member, "/v3/watch", "Origin: https://other.example\r\n");
     assert!(foreign.head.starts_with("HTTP/1.1 403"));
-    let allowlisted_member = MemberProcess::fresh(&["--host-whitelist=localhost,127.0.0.1"]);
+    let allowlisted_member =
+        MemberProcess::start_in_temp_dir(&["--host-whitelist=localhost,127.0.0.1"]);
     assert!(
         Socket::open(&allowlisted_member, "/v3/watch", "")
             .head
@@ -154,7 +155,7 @@ fn tokens_hosts_and_origins_are_checked_as_for_other_requests() {
 
 #[test]
 fn a_socket_that_has_sent_no_request_is_notified_of_shutdown() {
-    let mut member = MemberProcess::fresh(&[]);
+    let mut member = MemberProcess::start_in_temp_dir(&[]);
     let mut socket = Socket::open(&member, "/v3/kv/range", "");
     member.terminate();
     assert_eq!(socket.next()["message"], "etcdserver: server stopped");

@@ -1,7 +1,7 @@
 //! The command-line tools of `node-bin`: `etcdctl`, `etcdutl`, and the `doctor`, `snapshot`, `backup`, `defrag` and
 //! `hashkv` commands.
 //!
-//! The program acts as `etcdctl` or `etcdutl` when it is invoked under that name, or with that name as its first
+//! The binary acts as `etcdctl` or `etcdutl` when it is invoked under that name, or with that name as its first
 //! argument.
 //!
 //! Options and output match upstream `etcdutl`, `etcdctl` and `etcd`, so existing scripts keep working. This crate only
@@ -70,11 +70,11 @@ enum Snapshot {
     File(node_etcdutl::Snapshot),
 }
 
-/// Whether an argument is the name or path of this program. A flag such as `--data-dir=/var/lib/etcd` never is.
+/// Whether an argument is the name or path of this binary. A flag such as `--data-dir=/var/lib/etcd` never is.
 #[doc(hidden)]
-pub fn names_program(argument: &OsStr, program: &str) -> bool {
+pub fn is_binary_name(argument: &OsStr, binary_name: &str) -> bool {
     !argument.as_encoded_bytes().starts_with(b"-")
-        && Path::new(argument).file_name() == Some(program.as_ref())
+        && Path::new(argument).file_name() == Some(binary_name.as_ref())
 }
 
 /// Returns the etcd tool selected by the program name or the first argument, and the arguments starting at that name.
@@ -82,7 +82,7 @@ fn select_tool(args: &[OsString]) -> Option<(&'static str, &[OsString])> {
     let tool_name = |arg: &OsString| {
         ["etcdctl", "etcdutl"]
             .into_iter()
-            .find(|tool| names_program(arg, tool))
+            .find(|tool| is_binary_name(arg, tool))
     };
     let (arg0, rest) = args.split_first()?;
     let selected = tool_name(arg0).map(|name| (name, args));

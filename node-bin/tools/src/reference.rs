@@ -19,7 +19,7 @@ pub(crate) fn manual(tools: Command) -> String {
     let synopsis: Vec<&str> = synopsis
         .filter(|line| line.starts_with("node-bin"))
         .collect();
-    let mut member = Command::new("node-bin")
+    let mut server_command = Command::new("node-bin")
         .about("a key-value store compatible with the etcd API and data directory")
         .long_about(
             "Flags can also be set through environment variables, such as ETCD_DATA_DIR for --data-dir.\n\
@@ -29,11 +29,13 @@ pub(crate) fn manual(tools: Command) -> String {
         .disable_help_flag(true);
     for (heading, flags) in help::groups() {
         let flags = flags.into_iter().map(help::argument);
-        member = member.next_help_heading(heading).args(flags);
+        server_command = server_command.next_help_heading(heading).args(flags);
     }
     let mut page = Vec::new();
     // Writing to memory cannot fail.
-    let _ = Man::new(member).source(version::BUILD).render(&mut page);
+    let _ = Man::new(server_command)
+        .source(version::BUILD)
+        .render(&mut page);
     describe_all(tools, &mut page);
     String::from_utf8_lossy(&page).into_owned()
 }
@@ -108,14 +110,14 @@ mod tests {
     }
 
     /// Checks how bash completes the last word of each command line.
-    fn assert_completions(script: &str, program: &str, cases: &[(&str, &str)]) {
+    fn assert_completions(script: &str, bin_name: &str, cases: &[(&str, &str)]) {
         // Values without a fixed set of choices are completed as file names, so run in an empty directory.
         let dir = tempfile::tempdir().unwrap();
-        let function = program.replace('-', "__");
+        let function = bin_name.replace('-', "__");
         for (line, expected) in cases {
             let test_script = format!(
-                "{script}\nCOMP_WORDS=({program} {line})\nCOMP_CWORD=$((${{#COMP_WORDS[@]}} - 1))\n\
-                 _{function} {program} \"${{COMP_WORDS[COMP_CWORD]}}\" \"${{COMP_WORDS[COMP_CWORD-1]}}\"\n\
+                "{script}\nCOMP_WORDS=({bin_name} {line})\nCOMP_CWORD=$((${{#COMP_WORDS[@]}} - 1))\n\
+                 _{function} {bin_name} \"${{COMP_WORDS[COMP_CWORD]}}\" \"${{COMP_WORDS[COMP_CWORD-1]}}\"\n\
                  echo \"${{COMPREPLY[*]}}\""
             );
             // The script is too long to pass as an argument.
@@ -173,10 +175,10 @@ mod tests {
         .concat();
         for line in pages.lines().filter(|line| line.starts_with(['.', '\''])) {
             let request = line.split(' ').next().unwrap();
-            let known = [
+            let known_requests = [
                 ".ie", ".el", ".TH", ".SH", ".TP", ".IP", ".PP", ".RS", ".RE", ".br",
             ];
-            assert!(known.contains(&request), "{line}");
+            assert!(known_requests.contains(&request), "{line}");
         }
     }
 }

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 const COMMAND_BYTES: usize = 256;
 const WARM_UP: Duration = Duration::from_millis(500);
 
-type Outcome<T> = Result<T, Box<dyn Error>>;
+type BenchResult<T> = Result<T, Box<dyn Error>>;
 
 /// A state that sums the lengths of the commands.
 #[derive(Clone)]
@@ -59,7 +59,7 @@ impl Replicated for Sum {
 }
 
 #[tokio::main]
-async fn main() -> Outcome<()> {
+async fn main() -> BenchResult<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [kind, dir, clients, duration, state_bytes, ports @ ..] = &args[..] else {
         println!("`cargo xtask bench replica` runs this program");
@@ -86,7 +86,7 @@ async fn main() -> Outcome<()> {
     }
     replicas[0].read(|_| ()).await?;
 
-    let warm_up = run_load(&replicas, clients, WARM_UP).await?.len();
+    let warm_up_commands = run_load(&replicas, clients, WARM_UP).await?.len();
     let started = Instant::now();
     let cpu = cpu_time()?;
     let mut latencies = run_load(&replicas, clients, duration).await?;
@@ -95,7 +95,7 @@ async fn main() -> Outcome<()> {
     let commands = latencies.len();
     for replica in &replicas {
         let applied = replica.read(|sum| sum.bytes).await? as usize / COMMAND_BYTES;
-        assert_eq!(applied, warm_up + commands);
+        assert_eq!(applied, warm_up_commands + commands);
     }
     latencies.sort_unstable();
     let [ns, cpu_ns, p50_ns, p99_ns, max_ns] = [
@@ -117,7 +117,7 @@ async fn run_load(
     replicas: &[Replica<Sum>],
     clients: usize,
     duration: Duration,
-) -> Outcome<Vec<Duration>> {
+) -> BenchResult<Vec<Duration>> {
     let deadline = Instant::now() + duration;
     let mut tasks = JoinSet::new();
     for _ in 0..clients {
@@ -141,6 +141,6 @@ async fn run_load(
     Ok(latencies?.concat())
 }
 
-fn cpu_time() -> Outcome<Duration> {
+fn cpu_time() -> BenchResult<Duration> {
     Ok(clock_gettime(ClockId::ProcessCPUTime).try_into()?)
 }

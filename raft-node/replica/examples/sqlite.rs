@@ -66,7 +66,7 @@ fn connect(path: &Path) -> rusqlite::Result<Connection> {
 }
 
 /// Scans a statement's words to catch statements that cannot be replicated. It only guards against mistakes.
-fn check(sql: &str) -> Result<(), String> {
+fn check_replicable(sql: &str) -> Result<(), String> {
     let contains = |list: &str, word: &str| {
         list.split(' ')
             .any(|listed| listed.eq_ignore_ascii_case(word))
@@ -93,7 +93,7 @@ impl Persistent for Database {
 
     fn apply(&mut self, sql: String) -> io::Result<Self::Output> {
         use ErrorCode::{ConstraintViolation, TooBig, TypeMismatch, Unknown};
-        if let Err(reason) = check(&sql) {
+        if let Err(reason) = check_replicable(&sql) {
             return Ok(Err(reason));
         }
         let connection = self.connection.get_mut();
@@ -112,9 +112,10 @@ impl Persistent for Database {
 
     fn commit(&mut self, bookmark: &[u8]) -> io::Result<()> {
         let connection = self.connection.get_mut();
-        let stored = connection.execute("replace into replica_bookmark values (0, ?1)", [bookmark]);
-        let committed = stored.and_then(|_| connection.execute_batch("commit; begin"));
-        committed.map_err(io::Error::other)
+        let write_result =
+            connection.execute("replace into replica_bookmark values (0, ?1)", [bookmark]);
+        let commit_result = write_result.and_then(|_| connection.execute_batch("commit; begin"));
+        commit_result.map_err(io::Error::other)
     }
 
     fn bookmark(&self) -> io::Result<Option<Vec<u8>>> {
@@ -130,8 +131,8 @@ impl Persistent for Database {
     }
 
     fn restore(&mut self, reader: &mut dyn Read) -> io::Result<()> {
-        let next = self.path.with_extension("next");
-        let mut file = File::create(&next)?;
+        let temp_path = self.path.with_extension("next");
+        let mut file = File::create(&temp_path)?;
         io::copy(reader, &mut file)?;
         file.sync_all()?;
         // Close the old connection first, which also removes its journal.
@@ -139,7 +140,7 @@ impl Persistent for Database {
         *connection = Connection::open_in_memory().map_err(io::Error::other)?;
         let dir = File::open(self.path.with_file_name("."))?;
         dir.sync_all()?;
-        fs::rename(next, &self.path)?;
+        fs::rename(temp_path, &self.path)?;
         dir.sync_all()?;
         *connection = connect(&self.path).map_err(io::Error::other)?;
         Ok(())

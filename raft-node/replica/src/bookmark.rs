@@ -7,7 +7,7 @@ use prost::Message;
 use raft_node::{Snapshot, SnapshotMetadata};
 
 use crate::{
-    codec::invalid,
+    codec::invalid_data,
     membership::Membership,
     token::{Tokens, UsedToken},
 };
@@ -72,8 +72,8 @@ impl Bookmark {
         let split = bytes.split_last_chunk();
         let intact =
             split.filter(|(rest, checksum)| crc32c::crc32c(rest) == u32::from_be_bytes(**checksum));
-        let (rest, _) =
-            intact.ok_or_else(|| invalid("the stored `Bookmark` is corrupt: checksum mismatch"))?;
+        let (rest, _) = intact
+            .ok_or_else(|| invalid_data("the stored `Bookmark` is corrupt: checksum mismatch"))?;
         let stored = StoredBookmark::decode(rest)?;
         Ok(Bookmark {
             cluster: stored.cluster,

@@ -114,14 +114,14 @@ pub(crate) fn check_not_replaced(
     cluster: ClusterId,
     reports: &[StatusReport],
 ) -> Result<(), StartError> {
-    let replaces = |report: &&StatusReport| {
+    let replaces_this_cluster = |report: &&StatusReport| {
         report
             .membership
             .bootstrap_record
             .replaced_clusters
             .contains(&cluster.0)
     };
-    match reports.iter().find(replaces) {
+    match reports.iter().find(replaces_this_cluster) {
         Some(other) => Err(StartError::Replaced(format!(
             "this member's cluster lost its quorum, and member {} has recovered it as a new cluster; join that \
              cluster as a learner with a new directory, and keep this directory, which may hold commands that the \
@@ -184,9 +184,9 @@ pub(crate) fn startup_state(
             Change::Promote | Change::Remove => None,
         }
     };
-    let members = &bookmark.membership;
+    let membership = &bookmark.membership;
     let entries = log.entries();
-    let mut urls: BTreeMap<_, _> = members
+    let mut urls: BTreeMap<_, _> = membership
         .members()
         .map(|member| (member.id, member.url))
         .collect();
@@ -199,12 +199,12 @@ pub(crate) fn startup_state(
     let histories = committed
         .filter_map(parse_started)
         .map(|(_, history)| history);
-    let started_in_bookmark = members
+    let started_in_bookmark = membership
         .members()
         .filter(|member| member.has_started)
         .map(|member| member.id.0);
     StartupState {
-        history_id: [members.history_id]
+        history_id: [membership.history_id]
             .into_iter()
             .chain(histories)
             .find(|history| *history != 0)
@@ -220,26 +220,28 @@ pub(crate) fn startup_state(
         is_blank: !urls.is_empty() && log.term(log.last_index()) == Some(BOOTSTRAP_TERM),
         has_bootstrapped_alone: has_bootstrapped_alone(log),
         probation: Probation::start(log.term(log.last_index()) == Some(BOOTSTRAP_TERM)),
-        has_data: members.bootstrap_record.has_inherited_state || entries.iter().any(is_command),
-        bootstrap_record: members.bootstrap_record.clone(),
-        voters: members.voters().count(),
+        has_data: membership.bootstrap_record.has_inherited_state || entries.iter().any(is_command),
+        bootstrap_record: membership.bootstrap_record.clone(),
+        voters: membership.voters().count(),
         urls: urls.into_values().collect(),
     }
 }
 
 /// Returns whether the log shows that this member bootstrapped a single-member cluster and never added another member.
 fn has_bootstrapped_alone(log: &DurableLog) -> bool {
-    let first = log
+    let snapshot_metadata = log
         .snapshot()
         .and_then(|snapshot| snapshot.metadata.as_ref());
-    let Some(first) = first.filter(|first| first.term == BOOTSTRAP_TERM) else {
+    let Some(snapshot_metadata) =
+        snapshot_metadata.filter(|snapshot_metadata| snapshot_metadata.term == BOOTSTRAP_TERM)
+    else {
         return log.has_bootstrapped_alone();
     };
     let mut kinds = log.entries().iter().map(|entry| entry.kind());
-    first
+    snapshot_metadata
         .conf_state
         .as_ref()
-        .is_some_and(|members| members.voters.len() == 1)
+        .is_some_and(|conf_state| conf_state.voters.len() == 1)
         && kinds.all(|kind| kind != Some(EntryType::ConfChange))
 }
 
@@ -255,13 +257,13 @@ pub(crate) fn check_reports(
             .iter()
             .try_for_each(|report| check_never_started(settings, report))?;
         compare_bootstrap_records(&startup.bootstrap_record, reports)?;
-        let agreeing = BTreeSet::from_iter(
+        let agreeing_members = BTreeSet::from_iter(
             reports
                 .iter()
                 .map(|report| report.id)
                 .chain([settings.id.0]),
         );
-        let is_majority = agreeing.len() > 1 && agreeing.len() > startup.voters / 2;
+        let is_majority = agreeing_members.len() > 1 && agreeing_members.len() > startup.voters / 2;
         return Ok(is_majority || reports.iter().any(|report| report.history_id != 0));
     } else if startup.history_id == 0 {
         return Ok(true);
@@ -329,11 +331,13 @@ pub(crate) async fn query_until_checked<S: Application>(
 /// Checks that this member, which has no log, has never run in this cluster before.
 fn check_never_started(settings: &Settings, report: &StatusReport) -> Result<(), StartError> {
     let Settings { id, dir, .. } = settings;
-    let members = &report.membership;
-    if members.is_removed(*id) {
+    let membership = &report.membership;
+    if membership.is_removed(*id) {
         return Err(StartError::Removed);
     } else if report.started_members.contains(&id.0)
-        || members.member(*id).is_some_and(|member| member.has_started)
+        || membership
+            .member(*id)
+            .is_some_and(|member| member.has_started)
     {
         return Err(StartError::LostData(format!(
             "member {} has lost data: it has run in this cluster before, but {} does not contain its Raft log",
@@ -382,16 +386,16 @@ impl Boot<'_> {
         loop {
             let (reports, errors) = self.fetch_reports(urls).await;
             let has_no_reports = reports.is_empty();
-            let mut listing = None;
+            let mut listed_member = None;
             for report in reports {
                 check_never_started(self.settings, &report)?;
-                listing = report
+                listed_member = report
                     .membership
                     .member(id)
                     .map(|member| (member.url, report))
-                    .or(listing);
+                    .or(listed_member);
             }
-            match listing {
+            match listed_member {
                 Some((url, report)) if url == self.url => {
                     return Ok(BootPlan {
                         cluster: ClusterId(report.cluster),

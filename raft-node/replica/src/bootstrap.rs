@@ -49,7 +49,7 @@ pub(crate) fn prepare<S: Application>(
 ) -> Result<InitialState<S>, StartError> {
     let is_resumed = is_resumed(stored.as_ref(), plan.cluster);
     let is_recovery = survivor.is_some();
-    let (state, old) = match (&settings.initial_state, stored, survivor) {
+    let (state, old_bookmark) = match (&settings.initial_state, stored, survivor) {
         (_, Some(bookmark), _) if is_resumed => {
             return Ok(InitialState {
                 state,
@@ -63,23 +63,26 @@ pub(crate) fn prepare<S: Application>(
         }
         (_, stored, _) => (state, stored.unwrap_or_default()),
     };
-    check_name(&old, plan.cluster)?;
+    check_cluster_id_unused(&old_bookmark, plan.cluster)?;
     let mut bootstrap_record = BootstrapRecord {
         has_inherited_state: settings.initial_state != InitialStateSource::Provided,
         ..BootstrapRecord::default()
     };
     if is_recovery {
-        bootstrap_record.replaced_clusters = old.membership.bootstrap_record.replaced_clusters;
-        bootstrap_record.replaced_clusters.push(old.cluster);
+        bootstrap_record.replaced_clusters =
+            old_bookmark.membership.bootstrap_record.replaced_clusters;
+        bootstrap_record
+            .replaced_clusters
+            .push(old_bookmark.cluster);
     }
     // Continue counting from the old cluster's log index, because tokens and the state may refer to log indexes.
-    let base = old.index.max(directory::applied_index(&*state)?);
+    let base_index = old_bookmark.index.max(directory::applied_index(&*state)?);
     let bookmark = Bookmark {
         cluster: plan.cluster.0,
-        index: base + plan.initial_members.len() as u64,
+        index: base_index + plan.initial_members.len() as u64,
         term: BOOTSTRAP_TERM,
         membership: initial_membership(&plan.initial_members, bootstrap_record)?,
-        tokens: old.tokens,
+        tokens: old_bookmark.tokens,
     };
     Ok(InitialState {
         state,
@@ -122,8 +125,9 @@ impl<S: Application> InitialState<S> {
                 .map_err(save_error())?;
         }
         if !S::HAS_DISK {
-            let written = snapshots.write(&bookmark.header(), true, |writer| state.save_to(writer));
-            written.map_err(save_error())?;
+            let write_result =
+                snapshots.write(&bookmark.header(), true, |writer| state.save_to(writer));
+            write_result.map_err(save_error())?;
         }
         log.bootstrap_from_snapshot(bookmark.snapshot())
             .map_err(|error| directory::log_start_error(settings, error))?;
@@ -135,19 +139,19 @@ fn initial_membership(
     initial_members: &[(MemberId, String)],
     bootstrap_record: BootstrapRecord,
 ) -> Result<Membership, StartError> {
-    let mut members = Membership::default();
-    members.bootstrap_record = bootstrap_record;
+    let mut membership = Membership::default();
+    membership.bootstrap_record = bootstrap_record;
     initial_members
         .iter()
-        .try_fold(members, |members, (id, url)| {
-            let next = members.with_change(*id, &Change::Bootstrap(url.clone()));
+        .try_fold(membership, |membership, (id, url)| {
+            let next = membership.with_change(*id, &Change::Bootstrap(url.clone()));
             next.map_err(|rejection| StartError::Settings(rejection.to_string()))
         })
 }
 
 /// Fails if the new cluster would reuse an old cluster's ID, because members of the old cluster would mistake the new
 /// cluster for their own.
-fn check_name(old: &Bookmark, new: ClusterId) -> Result<(), StartError> {
+fn check_cluster_id_unused(old: &Bookmark, new: ClusterId) -> Result<(), StartError> {
     match old.cluster == new.0 || old.membership.bootstrap_record.replaced_clusters.contains(&new.0) {
         true => Err(StartError::Settings(
             "the state comes from a cluster with the same name and members; choose a new `cluster_name`".into(),
@@ -164,7 +168,7 @@ fn restore<S: Application>(
 ) -> Result<(Box<S>, Bookmark), StartError> {
     let restore_error = || StartError::io(format!("restore the backup {}", path.display()));
     let mut backup = snapshots::open_backup(path).map_err(restore_error())?;
-    check_name(&backup.bookmark, cluster)?;
+    check_cluster_id_unused(&backup.bookmark, cluster)?;
     // After an interrupted restore, the storage may already hold the backup's bookmark.
     let position = |bookmark: &Bookmark| (bookmark.cluster, bookmark.index);
     let is_newer = directory::applied_index(&*state)? > backup.bookmark.index;

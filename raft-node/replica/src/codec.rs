@@ -82,20 +82,20 @@ impl<T: serde::Serialize + serde::de::DeserializeOwned + Send + 'static> Codec f
     }
 
     fn decode(reader: &mut dyn Read) -> io::Result<Self> {
-        rmp_serde::from_read(reader).map_err(|error| invalid(error.to_string()))
+        rmp_serde::from_read(reader).map_err(|error| invalid_data(error.to_string()))
     }
 }
 
 /// Uses the same encoding as the `serde` feature does.
 #[cfg(not(feature = "serde"))]
 impl Codec for () {
-    fn encode(&self, to: &mut dyn Write) -> io::Result<()> {
+    fn encode(&self, writer: &mut dyn Write) -> io::Result<()> {
         const NIL: u8 = 0xc0;
-        to.write_all(&[NIL])
+        writer.write_all(&[NIL])
     }
 
-    fn decode(from: &mut dyn Read) -> io::Result<Self> {
-        from.read_exact(&mut [0])
+    fn decode(reader: &mut dyn Read) -> io::Result<Self> {
+        reader.read_exact(&mut [0])
     }
 }
 
@@ -104,13 +104,13 @@ pub(crate) fn decode_all<T: Codec>(mut bytes: &[u8]) -> io::Result<T> {
     let value = T::decode(&mut bytes)?;
     match bytes.len() {
         0 => Ok(value),
-        remaining => Err(invalid(format!(
+        remaining => Err(invalid_data(format!(
             "the application's `Codec::decode` left {remaining} bytes unread"
         ))),
     }
 }
 
 /// Returns an `InvalidData` error for malformed input.
-pub(crate) fn invalid(reason: impl Into<String>) -> io::Error {
+pub(crate) fn invalid_data(reason: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.into())
 }

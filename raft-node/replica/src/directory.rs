@@ -71,14 +71,14 @@ pub(crate) fn missing_log_error(settings: &Settings) -> StartError {
 pub(crate) fn create(
     settings: &Settings,
     options: &DurableLogOptions,
-    owner: Metadata,
+    metadata: Metadata,
 ) -> Result<DurableLog, StartError> {
     let action = format!("create {}", options.snap_dir.display());
     settings
         .disk
         .create_dir(&options.snap_dir)
         .map_err(StartError::io(action))?;
-    DurableLog::create(options, owner).map_err(|error| log_start_error(settings, error))
+    DurableLog::create(options, metadata).map_err(|error| log_start_error(settings, error))
 }
 
 /// Converts a log error into a startup error.
@@ -140,10 +140,10 @@ pub(crate) fn load<S: Application>(
             bookmark.cluster
         )));
     }
-    let mut saved = SnapshotState::new(snapshots.clone(), bookmark.index);
+    let mut snapshot_state = SnapshotState::new(snapshots.clone(), bookmark.index);
     let is_newer = |snapshot: &&Snapshot| snapshot.index() > bookmark.index;
     let Some(snapshot) = log.snapshot().filter(is_newer) else {
-        return Ok((state, bookmark, saved));
+        return Ok((state, bookmark, snapshot_state));
     };
     let index = snapshot.index();
     let path = snapshots.path(snapshot.index());
@@ -164,8 +164,10 @@ pub(crate) fn load<S: Application>(
             path.display()
         ))
     };
-    let (state, bookmark) = saved.restore(state, opened).map_err(restore_error)?;
-    Ok((state, bookmark, saved))
+    let (state, bookmark) = snapshot_state
+        .restore(state, opened)
+        .map_err(restore_error)?;
+    Ok((state, bookmark, snapshot_state))
 }
 
 fn marker(settings: &Settings, kind: MarkerKind) -> Marker<'_> {
@@ -209,17 +211,24 @@ pub(crate) fn sync_bootstrap_record(
 /// If the old directory that this member was recovered from still exists, writes a marker file to it so that it cannot
 /// be started again.
 pub(crate) fn retire(settings: &Settings, old_dir: &Path) {
-    let old = Settings {
+    let old_settings = Settings {
         dir: old_dir.into(),
         ..settings.clone()
     };
-    let has_log = old.disk.exists(&old_dir.join("wal")).unwrap_or(false);
-    if has_log && !marker(&old, MarkerKind::Replaced).exists().unwrap_or(false) {
+    let has_log = old_settings
+        .disk
+        .exists(&old_dir.join("wal"))
+        .unwrap_or(false);
+    if has_log
+        && !marker(&old_settings, MarkerKind::Replaced)
+            .exists()
+            .unwrap_or(false)
+    {
         let reason = format!(
             "it was recovered as a new cluster in {}",
             settings.dir.display()
         );
-        prevent_restart(&old, MarkerKind::Replaced, &reason);
+        prevent_restart(&old_settings, MarkerKind::Replaced, &reason);
     }
 }
 

@@ -6,7 +6,7 @@ use bytes::{Buf, BufMut, Bytes};
 use raft_node::MemberId;
 
 use crate::{
-    codec::{Codec, decode_all, invalid},
+    codec::{Codec, decode_all, invalid_data},
     token::Token,
 };
 
@@ -37,7 +37,7 @@ pub(crate) enum Mark {
 
 /// Encodes the entry for a command. The command is test-decoded here, because an undecodable entry would shut down
 /// every member.
-pub(crate) fn command<C: Codec>(
+pub(crate) fn encode_command<C: Codec>(
     request_id: u64,
     token: Option<Token>,
     command: &C,
@@ -51,15 +51,15 @@ pub(crate) fn command<C: Codec>(
     }
     let header_len = data.len();
     command.encode(&mut data)?;
-    let bytes = data.len() - header_len;
-    if bytes > COMMAND_BYTES_MAX {
-        return Err(invalid(format!(
-            "the command's size of {bytes} bytes exceeds the limit of {COMMAND_BYTES_MAX}"
+    let command_len = data.len() - header_len;
+    if command_len > COMMAND_BYTES_MAX {
+        return Err(invalid_data(format!(
+            "the command's size of {command_len} bytes exceeds the limit of {COMMAND_BYTES_MAX}"
         )));
     }
     #[cfg_attr(not(feature = "serde"), expect(unused_variables))]
     let decoded = decode_all::<C>(&data[header_len..])
-        .map_err(|error| invalid(format!("it cannot be decoded after encoding: {error}")))?;
+        .map_err(|error| invalid_data(format!("it cannot be decoded after encoding: {error}")))?;
     #[cfg(feature = "serde")]
     {
         crate::fields::require_message_pack::<C>(&data[header_len..])?;
@@ -89,7 +89,7 @@ pub(crate) fn encode_started(request_id: u64, member: MemberId) -> Bytes {
     .into()
 }
 
-pub(crate) fn mark(request_id: u64, member: MemberId, mark: Mark) -> Bytes {
+pub(crate) fn encode_mark(request_id: u64, member: MemberId, mark: Mark) -> Bytes {
     [&encode_started(request_id, member)[..], &[mark as u8]]
         .concat()
         .into()
@@ -108,13 +108,13 @@ pub(crate) fn parse(mut data: &[u8]) -> io::Result<(u64, Request<'_>)> {
         }
         STARTED => {
             let member = MemberId(data.try_get_u64()?);
-            let history = data.try_get_u64()?;
+            let history_id = data.try_get_u64()?;
             let mark = [Mark::Compare, Mark::Backup]
                 .into_iter()
                 .find(|mark| data == [*mark as u8]);
-            Request::Started(member, history, mark)
+            Request::Started(member, history_id, mark)
         }
-        _ => return Err(invalid(format!("unknown entry type {kind}"))),
+        _ => return Err(invalid_data(format!("unknown entry type {kind}"))),
     };
     Ok((id, request))
 }

@@ -13,7 +13,7 @@ use std::{
 
 use rmpv::Value;
 
-use crate::codec::{Codec, decode_all, invalid};
+use crate::codec::{Codec, decode_all, invalid_data};
 
 const MAP32: u8 = 0xdf;
 const ARRAY32: u8 = 0xdd;
@@ -27,7 +27,7 @@ pub(crate) fn require_message_pack<C: Codec>(bytes: &[u8]) -> io::Result<()> {
     let is_one_value =
         |mut rest: &[u8]| rmpv::decode::read_value_ref(&mut rest).is_ok() && rest.is_empty();
     if C::CHECKS_FIELDS && !C::IS_SERDE && !is_one_value(bytes) {
-        return Err(invalid(
+        return Err(invalid_data(
             "the command's `Codec` sets `CHECKS_FIELDS`, but did not encode exactly one MessagePack value",
         ));
     }
@@ -61,7 +61,7 @@ pub(crate) fn check<C: Codec>(bytes: &[u8], decoded: &C, dropped: &[String]) -> 
     }
     match find_unknown_field(bytes, decoded, dropped)? {
         None => Ok(()),
-        Some(path) => Err(invalid(format!(
+        Some(path) => Err(invalid_data(format!(
             "the field {path:?} is unknown to this version of the application (if you removed the field on purpose, \
              list it in `dropped_fields`)"
         ))),
@@ -125,7 +125,7 @@ impl FieldSearch<'_> {
         let pairs = value.as_map()?;
         let reencoded = reencoded.and_then(Value::as_map).into_iter().flatten();
         let reencoded: HashMap<_, _> = reencoded
-            .map(|(key, value)| (encoded(key), value))
+            .map(|(key, value)| (encode_value(key), value))
             .collect();
         let siblings_hash = hash((
             parent_hash,
@@ -133,7 +133,7 @@ impl FieldSearch<'_> {
         ));
         pairs.iter().enumerate().find_map(|(index, (key, value))| {
             let name = key.as_str();
-            let reencoded = reencoded.get(&encoded(key)).copied();
+            let reencoded = reencoded.get(&encode_value(key)).copied();
             if value.is_nil() || self.dropped.iter().any(|dropped| Some(&**dropped) == name) {
                 return None;
             }
@@ -175,11 +175,11 @@ impl FieldSearch<'_> {
                 other => other,
             });
         *field = Value::Ext(0, Vec::new());
-        (self.decodes)(&encoded(&probe))
+        (self.decodes)(&encode_value(&probe))
     }
 }
 
-fn encoded(value: &Value) -> Vec<u8> {
+fn encode_value(value: &Value) -> Vec<u8> {
     let mut bytes = Vec::new();
     rmpv::encode::write_value(&mut bytes, value).expect("a vector takes all bytes");
     bytes
@@ -208,16 +208,16 @@ mod tests {
     use super::*;
 
     #[derive(Serialize, Deserialize)]
-    enum Old {
+    enum OldCommand {
         Pay { amount: u64 },
     }
 
     #[derive(Serialize, Deserialize)]
-    enum New {
+    enum NewCommand {
         Pay { amount: u64, fee: Option<u64> },
     }
 
-    fn marked<C: Codec>(command: &C) -> Vec<u8> {
+    fn encode_marked<C: Codec>(command: &C) -> Vec<u8> {
         let mut bytes = Vec::new();
         command.encode(&mut bytes).unwrap();
         let decoded = decode_all::<C>(&bytes).unwrap();
@@ -232,15 +232,17 @@ mod tests {
 
     #[test]
     fn an_unknown_field_is_detected_unless_nil_dropped_or_from_an_earlier_release() {
-        let pay = |fee| New::Pay { amount: 5, fee };
-        let error = read_as::<Old>(&marked(&pay(Some(1))), &[]).unwrap_err();
+        let pay = |fee| NewCommand::Pay { amount: 5, fee };
+        let error = read_as::<OldCommand>(&encode_marked(&pay(Some(1))), &[]).unwrap_err();
         assert!(error.contains("\"Pay.fee\""), "{error}");
-        read_as::<Vec<Old>>(&marked(&vec![pay(None), pay(Some(1))]), &[]).unwrap_err();
-        read_as::<(New, Old)>(&marked(&(pay(Some(1)), pay(Some(1)))), &[]).unwrap_err();
-        read_as::<Old>(&marked(&pay(None)), &[]).unwrap();
-        read_as::<Old>(&marked(&pay(Some(1))), &["fee".into()]).unwrap();
-        read_as::<New>(&marked(&Old::Pay { amount: 5 }), &[]).unwrap();
-        read_as::<Old>(&rmp_serde::to_vec_named(&pay(Some(1))).unwrap(), &[]).unwrap();
+        read_as::<Vec<OldCommand>>(&encode_marked(&vec![pay(None), pay(Some(1))]), &[])
+            .unwrap_err();
+        read_as::<(NewCommand, OldCommand)>(&encode_marked(&(pay(Some(1)), pay(Some(1)))), &[])
+            .unwrap_err();
+        read_as::<OldCommand>(&encode_marked(&pay(None)), &[]).unwrap();
+        read_as::<OldCommand>(&encode_marked(&pay(Some(1))), &["fee".into()]).unwrap();
+        read_as::<NewCommand>(&encode_marked(&OldCommand::Pay { amount: 5 }), &[]).unwrap();
+        read_as::<OldCommand>(&rmp_serde::to_vec_named(&pay(Some(1))).unwrap(), &[]).unwrap();
     }
 
     #[test]
@@ -257,12 +259,12 @@ mod tests {
                 T::decode(reader).map(CustomCodec)
             }
         }
-        let pay = |fee| marked(&CustomCodec(New::Pay { amount: 5, fee }));
-        read_as::<CustomCodec<Old>>(&pay(None), &[]).unwrap();
-        let error = read_as::<CustomCodec<Old>>(&pay(Some(1)), &[]).unwrap_err();
+        let pay = |fee| encode_marked(&CustomCodec(NewCommand::Pay { amount: 5, fee }));
+        read_as::<CustomCodec<OldCommand>>(&pay(None), &[]).unwrap();
+        let error = read_as::<CustomCodec<OldCommand>>(&pay(Some(1)), &[]).unwrap_err();
         assert!(error.contains("Pay.fee"), "{error}");
-        require_message_pack::<CustomCodec<Old>>(&pay(None)).unwrap();
-        require_message_pack::<CustomCodec<Old>>(br#"{"amount":5}"#).unwrap_err();
+        require_message_pack::<CustomCodec<OldCommand>>(&pay(None)).unwrap();
+        require_message_pack::<CustomCodec<OldCommand>>(br#"{"amount":5}"#).unwrap_err();
     }
 
     #[test]
@@ -275,15 +277,16 @@ mod tests {
                 sum: u64,
             },
         }
-        read_as::<Renamed>(&marked(&Old::Pay { amount: 5 }), &[]).unwrap();
+        read_as::<Renamed>(&encode_marked(&OldCommand::Pay { amount: 5 }), &[]).unwrap();
         let fee = Some(1);
-        let mut many = Vec::from_iter((0..500).map(|amount| New::Pay { amount, fee: None }));
-        read_as::<Vec<Renamed>>(&marked(&many), &[]).unwrap();
-        many.push(New::Pay { amount: 5, fee });
-        read_as::<Vec<Renamed>>(&marked(&many), &[]).unwrap_err();
-        read_as::<Renamed>(&marked(&New::Pay { amount: 5, fee }), &[]).unwrap_err();
+        let mut commands =
+            Vec::from_iter((0..500).map(|amount| NewCommand::Pay { amount, fee: None }));
+        read_as::<Vec<Renamed>>(&encode_marked(&commands), &[]).unwrap();
+        commands.push(NewCommand::Pay { amount: 5, fee });
+        read_as::<Vec<Renamed>>(&encode_marked(&commands), &[]).unwrap_err();
+        read_as::<Renamed>(&encode_marked(&NewCommand::Pay { amount: 5, fee }), &[]).unwrap_err();
         let map: HashMap<String, u64> = (0..500).map(|key| (key.to_string(), key)).collect();
-        let bytes = marked(&map);
+        let bytes = encode_marked(&map);
         assert_eq!(bytes[0], MAP32);
         read_as::<HashMap<String, u64>>(&bytes, &[]).unwrap();
     }
@@ -297,6 +300,6 @@ mod tests {
         }
         let fields = [("kind", "Pay"), ("amount", "5"), ("fee", "1")];
         let original = HashMap::from(fields.map(|(key, value)| (key.to_owned(), value.to_owned())));
-        read_as::<Tagged>(&marked(&original), &[]).unwrap_err();
+        read_as::<Tagged>(&encode_marked(&original), &[]).unwrap_err();
     }
 }

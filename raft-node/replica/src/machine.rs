@@ -111,8 +111,8 @@ impl<S: Application> Machine<S> {
                     })
                 })?
             }
-            Request::Started(member, history, mark) => {
-                self.bookmark.membership.mark_started(member, history);
+            Request::Started(member, history_id, mark) => {
+                self.bookmark.membership.mark_started(member, history_id);
                 self.publish_membership();
                 match mark {
                     Some(Mark::Compare) => {
@@ -174,7 +174,7 @@ impl<S: Application> Machine<S> {
             self.log_invalid_url(
                 member.id,
                 self.peers
-                    .add_peer(member.id, &[self.shared.url_of(member.id, member.url)]),
+                    .add_peer(member.id, &[self.shared.member_url(member.id, member.url)]),
             );
         }
         for peer in self.peers.peers() {
@@ -190,7 +190,8 @@ impl<S: Application> Machine<S> {
     fn update_peer_url(&self, id: MemberId, url: String) {
         self.log_invalid_url(
             id,
-            self.peers.update_peer(id, &[self.shared.url_of(id, url)]),
+            self.peers
+                .update_peer(id, &[self.shared.member_url(id, url)]),
         );
     }
 

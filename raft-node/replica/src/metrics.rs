@@ -110,11 +110,11 @@ impl Metrics {
 
 #[cfg(not(feature = "prometheus"))]
 impl Metrics {
-    pub(crate) fn new(given: Option<SharedRecorder>) -> Metrics {
+    pub(crate) fn new(custom_recorder: Option<SharedRecorder>) -> Metrics {
         Metrics {
-            recorder: given.unwrap_or_default(),
+            recorder: custom_recorder.unwrap_or_default(),
         }
     }
 
-    pub(crate) async fn keep_up(&self) {}
+    pub(crate) async fn run_upkeep(&self) {}
 }

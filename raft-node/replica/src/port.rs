@@ -111,7 +111,7 @@ pub(crate) fn report<S: Application>(shared: &Shared<S>) -> Option<StatusReport>
         is_diverged: shared.is_diverged(),
         history_id: match membership.history_id {
             0 => shared.startup.history_id,
-            history => history,
+            history_id => history_id,
         },
         started_members: shared.startup.started_members.clone(),
         membership,
@@ -208,15 +208,15 @@ impl Listener {
         peers: Peers<S>,
         stop: CancellationToken,
     ) {
-        let report =
+        let report_handler =
             move |request: Request<_>| std::future::ready(respond(&shared, request.uri().path()));
-        serve_peers(self, peers, report, stop).await;
+        serve_peers(self, peers, report_handler, stop).await;
     }
 }
 
 /// A dyn-compatible version of [`Acceptor`].
 trait DynAcceptor: Send {
-    fn next(
+    fn accept_boxed(
         &mut self,
         user_timeout: Duration,
         is_wrapped: bool,
@@ -224,7 +224,7 @@ trait DynAcceptor: Send {
 }
 
 impl<A: Acceptor> DynAcceptor for A {
-    fn next(
+    fn accept_boxed(
         &mut self,
         user_timeout: Duration,
         is_wrapped: bool,
@@ -238,10 +238,10 @@ impl<A: Acceptor> DynAcceptor for A {
 
 impl Acceptor for Listener {
     async fn accept(&mut self, user_timeout: Duration) -> io::Result<Accepted> {
-        self.0.next(user_timeout, false).await
+        self.0.accept_boxed(user_timeout, false).await
     }
 
     async fn accept_to_wrap(&mut self, user_timeout: Duration) -> io::Result<Accepted> {
-        self.0.next(user_timeout, true).await
+        self.0.accept_boxed(user_timeout, true).await
     }
 }

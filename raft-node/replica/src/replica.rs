@@ -64,15 +64,15 @@ const LOCK_WAIT: Duration = Duration::from_millis(1);
 /// }
 /// ```
 pub struct Replica<S: Application> {
-    running: Arc<Supervisor<S>>,
+    supervisor: Arc<Supervisor<S>>,
     /// Taken by the first call to `stop`.
     runtime: Arc<Mutex<Option<RaftRuntime>>>,
 }
 
 impl<S: Application> Replica<S> {
-    pub(crate) fn new(running: Arc<Supervisor<S>>, runtime: RaftRuntime) -> Self {
+    pub(crate) fn new(supervisor: Arc<Supervisor<S>>, runtime: RaftRuntime) -> Self {
         Replica {
-            running,
+            supervisor,
             runtime: Arc::new(Mutex::new(Some(runtime))),
         }
     }
@@ -148,13 +148,13 @@ impl<S: Application> Replica<S> {
     /// }
     /// ```
     pub fn subscribe(&self) -> Subscription<S::Command> {
-        let backlog_gauge = subscription_bytes(&self.running.metrics.recorder);
-        self.running.shared.subscribers.subscribe(backlog_gauge)
+        let backlog_gauge = subscription_bytes(&self.supervisor.metrics.recorder);
+        self.supervisor.shared.subscribers.subscribe(backlog_gauge)
     }
 
     /// Returns this member's ID.
     pub fn id(&self) -> MemberId {
-        self.running.shared.id
+        self.supervisor.shared.id
     }
 
     /// Subscribes to this member's view of the leader. When the member shuts down, it sends a final value with no
@@ -164,19 +164,19 @@ impl<S: Application> Replica<S> {
     /// that they are the leader. If something must happen only once, decide it with a command instead of relying on
     /// leadership.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
-        clone_unchanged(&self.running.shared.watches.leadership)
+        clone_unchanged(&self.supervisor.shared.watches.leadership)
     }
 
     /// Subscribes to this member's health, which shows whether its disk is full or stalled or the application is stuck.
     /// When the member shuts down, it sends a final value with [`Fault::Ended`] and closes the channel.
     pub fn health(&self) -> watch::Receiver<Health> {
-        clone_unchanged(&self.running.shared.watches.health)
+        clone_unchanged(&self.supervisor.shared.watches.health)
     }
 
     /// Returns this member's role and its position in the log.
     pub fn status(&self) -> Status {
-        let mut status = self.running.node.status();
-        if self.running.shared.shutdown_reason().is_some() {
+        let mut status = self.supervisor.node.status();
+        if self.supervisor.shared.shutdown_reason().is_some() {
             status.leader = None;
             status.role = Role::Follower;
         }
@@ -188,12 +188,12 @@ impl<S: Application> Replica<S> {
     #[cfg(feature = "prometheus")]
     pub fn metrics(&self) -> String {
         let text = self
-            .running
+            .supervisor
             .metrics
             .exporter
             .as_ref()
             .map(|exporter| exporter.render());
-        self.running
+        self.supervisor
             .peers
             .stale_series()
             .strip(text.unwrap_or_default())
@@ -201,14 +201,14 @@ impl<S: Application> Replica<S> {
 
     /// Waits until this member shuts down because it was stopped, was removed or has failed. All later requests fail.
     pub async fn wait_for_shutdown(&self) -> ShutdownReason {
-        self.running.shared.wait_for_shutdown().await
+        self.supervisor.shared.wait_for_shutdown().await
     }
 
-    /// Returns the damage to this member's files, if that is why it [failed](Ended::Failed).
+    /// Returns the corruption in this member's files, if that is why it [failed](ShutdownReason::Failed).
     pub fn corruption(&self) -> Option<Corruption> {
-        match self.running.has_lost_data.load(Relaxed) {
+        match self.supervisor.has_lost_data.load(Relaxed) {
             true => Some(Corruption::Mismatch),
-            false => self.running.node.corruption(),
+            false => self.supervisor.node.corruption(),
         }
     }
 
@@ -221,25 +221,25 @@ impl<S: Application> Replica<S> {
     ///
     /// Returns an error if the member failed, either earlier or during shutdown.
     pub async fn stop(&self) -> Result<(), Error> {
-        let was_leader = self.running.node.status().role == raft_node::Role::Leader;
+        let was_leader = self.supervisor.node.status().role == raft_node::Role::Leader;
         self.step_down().await;
-        if was_leader && self.running.node.expects_leader() {
+        if was_leader && self.supervisor.node.expects_leader() {
             // Keep relaying late proposals until the new leader has committed an entry.
             let _ = self
-                .catch_up(Instant::now() + self.running.settings.election_timeout)
+                .catch_up(Instant::now() + self.supervisor.settings.election_timeout)
                 .await;
         }
         // The supervisor completes the shutdown, so that it finishes even if this future is dropped.
-        self.running.requests.close();
-        self.running.stopping.cancel();
-        self.running.closed.cancelled().await;
+        self.supervisor.requests.close();
+        self.supervisor.stopping.cancel();
+        self.supervisor.closed.cancelled().await;
         self.close().await
     }
 
     /// Stops the member without transferring leadership.
     pub(crate) async fn close(&self) -> Result<(), Error> {
-        self.running.shared.shut_down(ShutdownReason::Stopped);
-        self.running.closed.cancelled().await;
+        self.supervisor.shared.shut_down(ShutdownReason::Stopped);
+        self.supervisor.closed.cancelled().await;
         let runtime = self.runtime.lock().take();
         if let Some(runtime) = runtime {
             runtime.shutdown().await;
@@ -252,12 +252,12 @@ impl<S: Application> Replica<S> {
 
     async fn submit(&self, token: Option<Token>, command: S::Command) -> Result<S::Output, Error> {
         let _request = self.track_request()?;
-        let node = &self.running.node;
+        let node = &self.supervisor.node;
         let started = Instant::now();
-        let deadline = started + self.running.settings.timeout;
+        let deadline = started + self.supervisor.settings.timeout;
         // All attempts use the same request ID, so that a response to any attempt completes the call.
-        let request_id = self.running.shared.request_id();
-        let data = entry::command(request_id, token, &command);
+        let request_id = self.supervisor.shared.request_id();
+        let data = entry::encode_command(request_id, token, &command);
         let data = data.map_err(|error| ErrorKind::InvalidCommand(error.to_string()))?;
         drop(command);
         let mut may_still_apply = false;
@@ -273,7 +273,7 @@ impl<S: Application> Replica<S> {
                         .await
                     {
                         Ok(Some(output)) => {
-                            self.running
+                            self.supervisor
                                 .shared
                                 .latencies
                                 .proposal
@@ -329,7 +329,7 @@ impl<S: Application> Replica<S> {
             return Ok(());
         }
         let mut leadership = self.leadership();
-        let elected = async {
+        let leader_elected = async {
             drop(
                 leadership
                     .wait_for(|current| current.leader.is_some())
@@ -339,9 +339,9 @@ impl<S: Application> Replica<S> {
         tokio::select! {
             biased;
             reason = self.wait_for_shutdown() => Err(ErrorKind::Ended(reason)),
-            elected = timeout_at(deadline, elected) => {
+            result = timeout_at(deadline, leader_elected) => {
                 self.check_running()?;
-                elected.map_err(|_| ErrorKind::NoLeader)
+                result.map_err(|_| ErrorKind::NoLeader)
             }
         }
     }
@@ -350,7 +350,7 @@ impl<S: Application> Replica<S> {
     async fn catch_up(&self, deadline: Instant) -> Result<u64, ErrorKind> {
         self.check_running()?;
         Err(
-            match timeout_at(deadline, self.running.node.read_index()).await {
+            match timeout_at(deadline, self.supervisor.node.read_index()).await {
                 Ok(Ok(index)) => return Ok(index),
                 Ok(Err(ReadError::Behind(fault))) => ErrorKind::Unwell(fault),
                 Ok(Err(ReadError::TooManyRequests)) => ErrorKind::Busy,
@@ -366,7 +366,7 @@ impl<S: Application> Replica<S> {
         deadline: Instant,
         read: impl FnOnce(&S) -> T,
     ) -> Result<T, Error> {
-        let shared = &self.running.shared;
+        let shared = &self.supervisor.shared;
         let mut unlocked_rx = None;
         loop {
             self.check_running()?;
@@ -382,12 +382,12 @@ impl<S: Application> Replica<S> {
             if Instant::now() >= deadline {
                 return Err(ErrorKind::Timeout.into());
             }
-            let is_free = unlocked_rx.get_or_insert_with(|| shared.state_unlocked.subscribe());
+            let unlocked = unlocked_rx.get_or_insert_with(|| shared.state_unlocked.subscribe());
             // Wait with a timeout rather than relying on the notification. Only commands notify readers, and the
             // command may have finished just before we subscribed.
             let _ = timeout_at(
                 deadline.min(Instant::now() + RETRY_DELAY),
-                is_free.changed(),
+                unlocked.changed(),
             )
             .await;
         }
@@ -419,7 +419,7 @@ impl<S: Application> Replica<S> {
 
     /// Adds peer connection errors, such as a rejected certificate, to explain why there is no leader.
     fn with_cause(&self, mut error: Error) -> Error {
-        let peers = &self.running.peers;
+        let peers = &self.supervisor.peers;
         let cause = |member: &Member| {
             let stats = peers.peer_stats(member.id)?;
             let cause = stats
@@ -428,7 +428,9 @@ impl<S: Application> Replica<S> {
             Some(format!(
                 "member {} at {}: {cause}",
                 member.id.0,
-                self.running.shared.url_of(member.id, member.url.clone())
+                self.supervisor
+                    .shared
+                    .member_url(member.id, member.url.clone())
             ))
         };
         if error.kind == ErrorKind::NoLeader {
@@ -440,8 +442,8 @@ impl<S: Application> Replica<S> {
     /// Registers a request that a graceful stop must wait for.
     fn track_request(&self) -> Result<TaskTrackerToken, ErrorKind> {
         // Register before checking, so that a concurrent stop either waits for the request or rejects it.
-        let request = self.running.requests.token();
-        if self.running.requests.is_closed() {
+        let request = self.supervisor.requests.token();
+        if self.supervisor.requests.is_closed() {
             self.check_running()?;
             return Err(ErrorKind::Ended(ShutdownReason::Stopped));
         }
@@ -449,7 +451,7 @@ impl<S: Application> Replica<S> {
     }
 
     fn check_running(&self) -> Result<(), ErrorKind> {
-        let reason = self.running.shared.shutdown_reason();
+        let reason = self.supervisor.shared.shutdown_reason();
         reason.map_or(Ok(()), |reason| Err(ErrorKind::Ended(reason)))
     }
 
@@ -461,20 +463,20 @@ impl<S: Application> Replica<S> {
     }
 
     fn deadline(&self) -> Instant {
-        Instant::now() + self.running.settings.timeout
+        Instant::now() + self.supervisor.settings.timeout
     }
 
     /// Returns the time after which an attempt at an idempotent request is presumed lost. A timeout is needed because
     /// raft does not report proposals that a leader dropped.
     fn attempt_deadline(&self, deadline: Instant) -> Instant {
-        deadline.min(Instant::now() + self.running.settings.election_timeout * 2)
+        deadline.min(Instant::now() + self.supervisor.settings.election_timeout * 2)
     }
 }
 
 impl<S: Application> Clone for Replica<S> {
     fn clone(&self) -> Self {
         Replica {
-            running: self.running.clone(),
+            supervisor: self.supervisor.clone(),
             runtime: self.runtime.clone(),
         }
     }

@@ -115,7 +115,7 @@ impl Settings {
             return invalid("`compare_states_every` must be between 10 ms and a year");
         }
         match (&self.initial_state, &self.origin) {
-            (InitialStateSource::Survivor(old), _) if *old == self.dir => {
+            (InitialStateSource::Survivor(old_dir), _) if *old_dir == self.dir => {
                 return invalid(
                     "`recover_from` needs a new directory that is separate from the old one",
                 );
@@ -139,10 +139,10 @@ impl Settings {
             .values()
             .try_for_each(|url| validate_url(url).map(drop))?;
         let mut local_url = match (&self.url, self.addresses.get(&self.id)) {
-            (Some(url), Some(new)) if url != new => {
+            (Some(url), Some(new_url)) if url != new_url => {
                 return invalid("`listen` and `addresses` give this member different URLs");
             }
-            (url, new) => url.as_ref().or(new).cloned(),
+            (url, new_url) => url.as_ref().or(new_url).cloned(),
         };
         match &self.origin {
             Origin::Restart => {}
@@ -182,8 +182,8 @@ impl Settings {
         }
     }
 
-    pub(crate) fn node_config(&self, owner: Metadata, recorder: &SharedRecorder) -> NodeConfig {
-        let defaults = NodeConfig::new(owner.node_id, owner.cluster_id);
+    pub(crate) fn node_config(&self, metadata: Metadata, recorder: &SharedRecorder) -> NodeConfig {
+        let defaults = NodeConfig::new(metadata.node_id, metadata.cluster_id);
         NodeConfig {
             tick: self.election_timeout / ELECTION_TICKS,
             election_ticks: ELECTION_TICKS as usize,

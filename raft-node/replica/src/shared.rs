@@ -204,7 +204,7 @@ impl<S: Application> Shared<S> {
     }
 
     /// Returns the URL to use for a member whose URL in the log is `logged_url`.
-    pub(crate) fn url_of(&self, id: MemberId, logged_url: String) -> String {
+    pub(crate) fn member_url(&self, id: MemberId, logged_url: String) -> String {
         self.addresses.get(&id).cloned().unwrap_or(logged_url)
     }
 

@@ -25,7 +25,7 @@ use self::file::{CHECKSUM_BYTES, TempFile};
 pub(crate) use self::file::{Reader, SnapshotFile};
 use crate::{
     bookmark::{Bookmark, SnapshotHeader},
-    codec::invalid,
+    codec::invalid_data,
 };
 
 /// The magic number at the start of a file. Its last byte is the format version.
@@ -97,7 +97,7 @@ impl Snapshots {
         if bookmark.cluster != self.cluster.0
             || position(&bookmark.snapshot()) != position(snapshot)
         {
-            return Err(invalid(
+            return Err(invalid_data(
                 "the snapshot belongs to a different cluster or log position",
             ));
         }
@@ -130,7 +130,7 @@ fn write(
 ) -> io::Result<TempFile> {
     let mut temp_file = TempFile::create(disk, dir)?;
     let mut writer = BufWriter::with_capacity(BUFFER_BYTES, &mut temp_file);
-    let written = (|| {
+    let write_result = (|| {
         writer.write_all(MAGIC)?;
         writer.write_all(&(header.bytes.len() as u64).to_be_bytes())?;
         writer.write_all(&header.bytes)?;
@@ -139,23 +139,23 @@ fn write(
     })();
     drop(writer);
     // The application may have wrapped or ignored an I/O error.
-    temp_file.check().and(written)?;
+    temp_file.check().and(write_result)?;
     temp_file.add_checksum()?;
     Ok(temp_file)
 }
 
 /// Verifies an entire file and reads its bookmark.
 fn read(file: Arc<SnapshotFile>) -> io::Result<OpenedSnapshot> {
-    let buffered = || BufReader::with_capacity(BUFFER_BYTES, Reader::new(file.clone()));
-    io::copy(&mut buffered(), &mut io::sink())?;
+    let new_reader = || BufReader::with_capacity(BUFFER_BYTES, Reader::new(file.clone()));
+    io::copy(&mut new_reader(), &mut io::sink())?;
 
-    let mut state = buffered().take(file.bytes - CHECKSUM_BYTES);
+    let mut state = new_reader().take(file.bytes - CHECKSUM_BYTES);
     let mut magic = [0; 8];
     let mut length = [0; 8];
     let mut header = Vec::new();
     state.read_exact(&mut magic)?;
     if magic != *MAGIC {
-        return Err(invalid(
+        return Err(invalid_data(
             "the file is not a replica snapshot that this version can read",
         ));
     }

@@ -39,7 +39,7 @@ pub(crate) async fn start<S: Application>(
     network: Network,
     state: S,
 ) -> Result<Arc<Supervisor<S>>, StartError> {
-    let (listener, opened) = blocking(move || {
+    let (listener, opened) = run_blocking(move || {
         let metrics = Metrics::new(settings.recorder.clone());
         let (connector, listener) = network.open(&url, settings.bind, &metrics.recorder)?;
         let options = settings.log_options(&metrics.recorder);
@@ -56,7 +56,7 @@ pub(crate) async fn start<S: Application>(
                 options,
                 log,
                 state: Box::new(state),
-                stored,
+                stored_bookmark: stored,
                 survivor: None,
             },
         ))
@@ -75,7 +75,7 @@ pub(crate) async fn start<S: Application>(
         // Write a marker file, because the cluster that replaced this one may be unreachable the next time this member
         // starts.
         Err(StartError::Replaced(reason)) if logged_cluster.is_some() => {
-            return blocking(move || {
+            return run_blocking(move || {
                 directory::prevent_restart(&opened.settings, MarkerKind::Replaced, &reason);
                 Err(StartError::Replaced(reason))
             })
@@ -84,18 +84,18 @@ pub(crate) async fn start<S: Application>(
         plan => plan?,
     };
     let cluster = plan.cluster;
-    let opened = blocking(move || opened.with_survivor(cluster)).await?;
+    let opened = run_blocking(move || opened.with_survivor(cluster)).await?;
     if let Some(survivor) = &opened.survivor {
         survivor.check(&client).await?;
     }
     let url = opened.url.to_string();
     let known_membership = plan.newest_membership();
-    let running = Arc::new(blocking(move || opened.run(plan)).await?);
-    let member = running.clone();
+    let supervisor = Arc::new(run_blocking(move || opened.run(plan)).await?);
+    let task_supervisor = supervisor.clone();
     let local_url = url.clone();
-    let rejected = async move {
-        let settings = &member.settings;
-        let shared = &member.shared;
+    let wait_for_rejection = async move {
+        let settings = &task_supervisor.settings;
+        let shared = &task_supervisor.shared;
         if !shared.is_participating.load(Relaxed)
             && let Err(rejection) =
                 boot::query_until_checked(settings, &local_url, shared, &client).await
@@ -106,23 +106,25 @@ pub(crate) async fn start<S: Application>(
         // cluster never contact members of the old one.
         loop {
             tokio::time::sleep(settings.election_timeout * 3).await;
-            let unconnected = member
-                .fetch_reports(|id| member.peers.active_since(id).is_none())
+            let unconnected_reports = task_supervisor
+                .fetch_reports(|id| task_supervisor.peers.active_since(id).is_none())
                 .await;
-            if let Err(rejection) = boot::check_not_replaced(shared.cluster, &unconnected) {
+            if let Err(rejection) = boot::check_not_replaced(shared.cluster, &unconnected_reports) {
                 return rejection;
             }
         }
     };
-    tokio::spawn(running.clone().supervise(listener, rejected));
-    running.wait_ready().await;
-    let members = std::cmp::max_by_key(known_membership, running.shared.membership(), |members| {
-        members.version
-    });
+    tokio::spawn(supervisor.clone().supervise(listener, wait_for_rejection));
+    supervisor.wait_ready().await;
+    let membership = std::cmp::max_by_key(
+        known_membership,
+        supervisor.shared.membership(),
+        |membership| membership.version,
+    );
     // Only warn, because the log may not have the URL change yet, or the member may be reachable at both URLs.
-    if let Some(local) = members
-        .member(running.shared.id)
-        .filter(|local| local.url != url && !running.settings.addresses.contains_key(&local.id))
+    if let Some(local) = membership
+        .member(supervisor.shared.id)
+        .filter(|local| local.url != url && !supervisor.settings.addresses.contains_key(&local.id))
     {
         tracing::warn!(
             local_member_id = %local.id, listen_url = url, member_url = local.url,
@@ -130,19 +132,19 @@ pub(crate) async fn start<S: Application>(
              `set_url` if the member has moved"
         );
     }
-    for id in running
+    for id in supervisor
         .settings
         .addresses
         .keys()
-        .filter(|id| members.member(**id).is_none())
+        .filter(|id| membership.member(**id).is_none())
     {
-        tracing::warn!(local_member_id = %running.shared.id, member_id = %id, "the `addresses` setting overrides the \
+        tracing::warn!(local_member_id = %supervisor.shared.id, member_id = %id, "the `addresses` setting overrides the \
          URL of a member ID that is not in the cluster; check the ID");
     }
-    Ok(running)
+    Ok(supervisor)
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StartError> + Send + 'static,
 ) -> Result<T, StartError> {
     spawn_blocking(work).await.map_err(StartError::failed)?
@@ -158,7 +160,7 @@ struct OpenedMember<S> {
     log: Option<DurableLog>,
     state: Box<S>,
     /// The bookmark in the application's storage.
-    stored: Option<Bookmark>,
+    stored_bookmark: Option<Bookmark>,
     survivor: Option<Survivor>,
 }
 
@@ -167,9 +169,13 @@ impl<S: Application> OpenedMember<S> {
     fn with_survivor(mut self, cluster: ClusterId) -> Result<Self, StartError> {
         if let InitialStateSource::Survivor(dir) = &self.settings.initial_state
             && self.log.as_ref().is_none_or(DurableLog::is_empty)
-            && !bootstrap::is_resumed(self.stored.as_ref(), cluster)
+            && !bootstrap::is_resumed(self.stored_bookmark.as_ref(), cluster)
         {
-            self.survivor = Some(Survivor::open(&self.settings, dir, self.stored.as_ref())?);
+            self.survivor = Some(Survivor::open(
+                &self.settings,
+                dir,
+                self.stored_bookmark.as_ref(),
+            )?);
         }
         Ok(self)
     }
@@ -185,7 +191,7 @@ impl<S: Application> OpenedMember<S> {
         let known_membership = plan.newest_membership();
         let id = settings.id;
         let cluster = plan.cluster;
-        let owner = Metadata {
+        let metadata = Metadata {
             node_id: id,
             cluster_id: cluster,
         };
@@ -196,7 +202,7 @@ impl<S: Application> OpenedMember<S> {
         };
         let has_inherited_state = settings.initial_state != InitialStateSource::Provided;
         let is_empty = self.log.as_ref().is_none_or(DurableLog::is_empty);
-        if self.log.is_none() && bootstrap::is_resumed(self.stored.as_ref(), cluster) {
+        if self.log.is_none() && bootstrap::is_resumed(self.stored_bookmark.as_ref(), cluster) {
             // The application's storage has a commit, and the log is always created before the first commit, so the log
             // must have been lost.
             return Err(directory::missing_log_error(&settings));
@@ -205,24 +211,30 @@ impl<S: Application> OpenedMember<S> {
         }
         let is_bootstrapping = !plan.initial_members.is_empty()
             && is_empty
-            && (self.stored.is_none()
+            && (self.stored_bookmark.is_none()
                 || has_inherited_state
-                || bootstrap::is_resumed(self.stored.as_ref(), cluster));
-        let open = || {
+                || bootstrap::is_resumed(self.stored_bookmark.as_ref(), cluster));
+        let open_log = || {
             self.log
-                .map_or_else(|| directory::create(&settings, &options, owner), Ok)
+                .map_or_else(|| directory::create(&settings, &options, metadata), Ok)
         };
         let (log, state, mut bookmark, snapshot_state) = if is_bootstrapping {
-            let initial =
-                bootstrap::prepare(&settings, &plan, self.state, self.stored, self.survivor)?;
-            let mut log = open()?;
-            let (state, bookmark) = initial.bootstrap(&settings, &plan, &snapshots, &mut log)?;
+            let initial_state = bootstrap::prepare(
+                &settings,
+                &plan,
+                self.state,
+                self.stored_bookmark,
+                self.survivor,
+            )?;
+            let mut log = open_log()?;
+            let (state, bookmark) =
+                initial_state.bootstrap(&settings, &plan, &snapshots, &mut log)?;
             let snapshot_state = SnapshotState::new(snapshots.clone(), bookmark.index);
             (log, state, bookmark, snapshot_state)
         } else {
-            let log = open()?;
+            let log = open_log()?;
             let (state, bookmark, snapshot_state) =
-                directory::load(&snapshots, &log, self.state, self.stored)?;
+                directory::load(&snapshots, &log, self.state, self.stored_bookmark)?;
             (log, state, bookmark, snapshot_state)
         };
         directory::sync_bootstrap_record(
@@ -275,7 +287,7 @@ impl<S: Application> OpenedMember<S> {
         if known_membership.version > bookmark.membership.version {
             for member in known_membership.members() {
                 peers
-                    .add_peer(member.id, &[shared.url_of(member.id, member.url)])
+                    .add_peer(member.id, &[shared.member_url(member.id, member.url)])
                     .map_err(StartError::failed)?;
             }
         }
@@ -294,7 +306,7 @@ impl<S: Application> OpenedMember<S> {
             peers: peers.clone(),
         });
         let node = Node::start(
-            settings.node_config(owner, &metrics.recorder),
+            settings.node_config(metadata, &metrics.recorder),
             log.catch_up_by_size(settings.catch_up_commands.is_none()),
             machine,
             outbound,

@@ -53,9 +53,9 @@ impl<C: Codec> Subscription<C> {
     pub async fn next(&mut self) -> Result<(u64, C), Gap> {
         match self.items.recv().await {
             // Decoding should not fail, because the member has already decoded the same bytes.
-            Some(Ok(next)) => {
-                return decode_all(&next.command)
-                    .map(|command| (next.index, command))
+            Some(Ok(queued)) => {
+                return decode_all(&queued.command)
+                    .map(|command| (queued.index, command))
                     .map_err(|_| Gap::FellBehind);
             }
             Some(Err(gap)) => self.gap = gap,

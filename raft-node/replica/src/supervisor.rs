@@ -175,7 +175,7 @@ impl<S: Application> Supervisor<S> {
         let others = membership
             .members()
             .filter(|other| other.id != self.shared.id && is_selected(other.id));
-        let urls = Vec::from_iter(others.map(|other| self.shared.url_of(other.id, other.url)));
+        let urls = Vec::from_iter(others.map(|other| self.shared.member_url(other.id, other.url)));
         let responses = port::fetch_reports(
             &self.peers.config().client(),
             &urls,
@@ -296,10 +296,10 @@ impl<S: Application> Supervisor<S> {
                 sleep(election_timeout / 10).await;
                 continue;
             }
-            let request = self.shared.request_id();
+            let request_id = self.shared.request_id();
             let proposal = self
                 .node
-                .propose(request, entry::encode_started(request, id));
+                .propose(request_id, entry::encode_started(request_id, id));
             if !matches!(timeout(election_timeout * 2, proposal).await, Ok(Ok(_))) {
                 sleep(election_timeout / 10).await;
             }
@@ -310,10 +310,10 @@ impl<S: Application> Supervisor<S> {
     pub(crate) async fn wait_ready(&self) {
         let ready = async {
             let committed = self.node.status().committed;
-            let mut applied = None;
+            let mut last_applied = None;
             // A membership change may have to wait for other members, so keep waiting only while there is progress.
-            while applied < Some(self.node.status().applied) {
-                applied = Some(self.node.status().applied);
+            while last_applied < Some(self.node.status().applied) {
+                last_applied = Some(self.node.status().applied);
                 if timeout(self.settings.timeout, self.node.wait_applied(committed))
                     .await
                     .is_ok()

@@ -130,8 +130,9 @@ impl<S: Application> Cluster<S> {
                 .filter_map(|machine| machine.replica.as_ref())
             {
                 let is_leader = || replica.status().leader == Some(replica.id());
-                let confirmed = tokio::time::timeout(POLL_INTERVAL * 20, replica.read(|_| ()));
-                if is_leader() && confirmed.await == Ok(Ok(())) && is_leader() {
+                let confirming_read =
+                    tokio::time::timeout(POLL_INTERVAL * 20, replica.read(|_| ()));
+                if is_leader() && confirming_read.await == Ok(Ok(())) && is_leader() {
                     return replica.clone();
                 }
             }
@@ -186,9 +187,9 @@ impl<S: Application> Cluster<S> {
         builder.settings.origin = self.machine(id).origin.clone();
         // These disks never stall, but a thread may be delayed for a long time on a busy machine.
         builder.settings.disk_stall_max = TIMEOUT;
-        let started = (self.configure)(builder).start((self.new_state)(id)).await;
+        let start_result = (self.configure)(builder).start((self.new_state)(id)).await;
         let replica =
-            started.unwrap_or_else(|error| panic!("member {} does not start: {error}", id.0));
+            start_result.unwrap_or_else(|error| panic!("member {} does not start: {error}", id.0));
         self.machine(id).replica.insert(replica).clone()
     }
 
@@ -210,8 +211,8 @@ impl<S: Application> Cluster<S> {
                 id.0
             );
         }
-        let others = self.machines.keys().copied().map(network::url).collect();
-        self.add_machine(id, Origin::Join(others)).await
+        let peer_urls = self.machines.keys().copied().map(network::url).collect();
+        self.add_machine(id, Origin::Join(peer_urls)).await
     }
 
     /// Checks that all running members have the same state, which detects a nondeterministic `apply`. This waits until
@@ -227,7 +228,7 @@ impl<S: Application> Cluster<S> {
             let checksums = self
                 .checksums(|state| Some(bootstrap::fingerprint(state, 0).ok()?.0))
                 .await;
-            if checksums.len() == self.running().count()
+            if checksums.len() == self.running_replicas().count()
                 && checksums.is_sorted_by(|a, b| a.1 == b.1)
             {
                 return check_equal(&checksums);
@@ -238,7 +239,7 @@ impl<S: Application> Cluster<S> {
         }
     }
 
-    fn running(&self) -> impl Iterator<Item = Replica<S>> {
+    fn running_replicas(&self) -> impl Iterator<Item = Replica<S>> {
         let replicas = self
             .machines
             .values()
@@ -249,7 +250,7 @@ impl<S: Application> Cluster<S> {
     /// Returns the ID, applied index and state checksum of each member that has applied its entire log.
     async fn checksums(&self, checksum: impl Fn(&S) -> Option<u64>) -> Vec<(u64, u64, u64)> {
         let mut checksums = Vec::new();
-        for replica in self.running() {
+        for replica in self.running_replicas() {
             let applied = replica.status().applied;
             if let Ok(Some(checksum)) = replica.read_local(&checksum).await
                 && (replica.status().applied, replica.status().last_index) == (applied, applied)

@@ -184,20 +184,20 @@ impl Tokens {
             Some(number) => {
                 TokenStatus::Used(self.used[number - self.first_sequence].output.as_deref())
             }
-            // A command's index is always greater than its token's `created_index` index. A token with `born >= horizon`
-            // therefore cannot be one of the forgotten tokens.
+            // A command's index is always greater than its token's `created_index`. A token with `created_index >=
+            // horizon` therefore cannot be one of the evicted tokens.
             None if token.created_index < self.horizon => TokenStatus::Unknown,
             None => TokenStatus::Unused,
         }
     }
 
     /// Adds a token that has not been [used](Tokens::status) before.
-    fn add(&mut self, used: UsedToken) {
+    fn add(&mut self, used_token: UsedToken) {
         let output_len = |output: Option<&Bytes>| output.map_or(0, Bytes::len);
-        self.output_bytes += output_len(used.output.as_ref());
+        self.output_bytes += output_len(used_token.output.as_ref());
         self.sequence_numbers
-            .insert(used.key(), self.first_sequence + self.used.len());
-        self.used.push_back(used);
+            .insert(used_token.key(), self.first_sequence + self.used.len());
+        self.used.push_back(used_token);
         if self.used.len() > MAX_RETAINED_TOKENS
             && let Some(oldest) = self.used.pop_front()
         {

@@ -23,17 +23,17 @@ pub struct RaftRuntime {
 impl RaftRuntime {
     /// Starts the thread. `uses_sockets` is false only for a simulated network.
     pub fn start(uses_sockets: bool) -> io::Result<RaftRuntime> {
-        let mut runtime = Builder::new_current_thread();
-        runtime.thread_name("raft-blocking").enable_time();
+        let mut builder = Builder::new_current_thread();
+        builder.thread_name("raft-blocking").enable_time();
         if uses_sockets {
-            runtime.enable_io();
+            builder.enable_io();
         }
         let (shutdown_tx, shutdown_rx) = oneshot::channel();
         let (exited_tx, exited_rx) = oneshot::channel();
         let (handle_tx, handle_rx) = std::sync::mpsc::sync_channel(1);
         let thread = thread::Builder::new().name("raft".into()).spawn(move || {
             // Build the runtime on this thread, because a runtime must not be dropped inside another runtime.
-            let runtime = match runtime.build() {
+            let runtime = match builder.build() {
                 Ok(runtime) => runtime,
                 Err(error) => return drop(handle_tx.send(Err(error))),
             };

@@ -17,7 +17,7 @@ use crate::{
 /// The elections and commits of one cluster.
 #[derive(Clone, Default)]
 pub(super) struct Elections {
-    /// For each term, the last of its own entries that was committed in it.
+    /// For each term, the index of the last entry from that term that was committed during it.
     commits: BTreeMap<u64, u64>,
     /// The votes that were sent, by term and candidate.
     votes: BTreeMap<(u64, u64), BTreeSet<u64>>,
@@ -29,8 +29,8 @@ pub(super) struct Elections {
 #[derive(Clone)]
 struct Winner {
     id: MemberId,
-    /// The entries that it had when it was elected.
-    inherited: Terms,
+    /// The terms of the entries that the winner had when it was elected.
+    inherited_terms: Terms,
 }
 
 #[derive(Clone)]
@@ -49,9 +49,11 @@ impl Elections {
 
     /// Returns the term of the entry that the leader of `term` has at `index`, if it is known.
     pub(super) fn leader_term_at(&self, term: u64, index: u64) -> Option<u64> {
-        let inherited = &self.winners.get(&term)?.inherited;
-        let is_from_leader_term = index > inherited.last().1;
-        inherited.get(index).or(is_from_leader_term.then_some(term))
+        let inherited_terms = &self.winners.get(&term)?.inherited_terms;
+        let is_from_leader_term = index > inherited_terms.last().1;
+        inherited_terms
+            .get(index)
+            .or(is_from_leader_term.then_some(term))
     }
 
     pub(super) fn on_conf_change(&mut self, entry: &Entry, voters: &[u64]) {
@@ -95,11 +97,11 @@ impl Elections {
         let term = status.term;
         let mut winner = Winner {
             id: status.id,
-            inherited: Terms::default(),
+            inherited_terms: Terms::default(),
         };
         for index in log.base().0..=log.last() {
             if let Some(earlier_term) = log.term_at(index).filter(|entry_term| *entry_term < term) {
-                winner.inherited.push(index, earlier_term);
+                winner.inherited_terms.push(index, earlier_term);
             }
         }
         self.winners.insert(term, winner.clone());
@@ -127,7 +129,7 @@ impl Elections {
         })
     }
 
-    /// Returns the voters at `index`, before the last change up to it, and after the next change.
+    /// Returns the voter sets in effect at `index`, before the most recent change, and after the next change.
     fn configurations_around(&self, index: u64) -> Vec<&[u64]> {
         // The changes of a bootstrap take effect together.
         let is_complete = |(entry_index, _): &(&u64, &Configuration)| {
@@ -148,10 +150,10 @@ impl Elections {
 }
 
 impl Winner {
-    /// Checks that the winner of `term` had the committed entry with this term and index. Comparing the ends is enough:
-    /// if its last entry is from a later term, then the winner of that term has had to pass the same check.
+    /// Checks that the winner of `term` had the committed entry with this term and index. It is enough to compare the
+    /// end of its log: if its last entry is from a later term, then the winner of that term had to pass the same check.
     fn check_has_committed(&self, term: u64, committed: (u64, u64)) -> CheckResult {
-        let log_end = self.inherited.last();
+        let log_end = self.inherited_terms.last();
         if log_end >= committed {
             return Ok(());
         }

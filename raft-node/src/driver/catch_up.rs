@@ -29,7 +29,7 @@ use transport_core::MemberId;
 
 use super::{
     context::Context,
-    wal_reads::{Fetched, WalReads},
+    wal_reads::{FetchResult, WalReads},
 };
 use crate::{
     messages::WalTask,
@@ -45,10 +45,11 @@ const OPEN_BYTES_PER_SECOND: u64 = 32 << 20;
 /// The WAL may retain this much for a follower that is catching up, however small a snapshot is.
 const RETAINED_BYTES: u64 = 512 << 20;
 
-/// A follower that has just received a snapshot gets another only if it is missing this many times its size. Otherwise,
-/// the entries that are written during each transfer could cause the next one.
+/// A follower that has just received a snapshot gets another only if the entries that it is missing exceed this many
+/// times the snapshot's size. Otherwise, the entries that are written during each transfer could cause the next one.
 const SNAPSHOTS_BEFORE_REPEAT: u64 = 4;
-/// A follower that is catching up is always sent this much. A snapshot could not overtake the appends in flight.
+/// A follower that is catching up is always sent at least this many bytes from the WAL, because a snapshot could not
+/// overtake the appends in flight.
 const MIN_CATCH_UP_BYTES: u64 = 4 << 20;
 
 /// Tracks the entries that lagging followers still need.
@@ -94,11 +95,11 @@ impl CatchUp {
 
     /// Returns the members whose snapshots are in flight.
     pub(super) fn snapshot_receivers(&self) -> impl Iterator<Item = MemberId> {
-        let receiving = self
+        let receivers = self
             .needs
             .iter()
             .filter(|(_, need)| need.advanced_at.is_none());
-        receiving.map(|(id, _)| *id)
+        receivers.map(|(id, _)| *id)
     }
 
     /// Records that a snapshot that reaches at least `index` is in flight.
@@ -141,22 +142,22 @@ impl CatchUp {
         now: Duration,
         to: MemberId,
         start: Start,
-    ) -> Fetched {
+    ) -> FetchResult {
         let Some(bytes_max) = self.wal_bytes_max(cx, to, *start.after.end()) else {
-            return Fetched::Snapshot;
+            return FetchResult::Snapshot;
         };
         let fetched = self.reads.fetch(cx, now, to, start, bytes_max);
-        if let Fetched::Entries(chunk) = &fetched {
+        if let FetchResult::Entries(chunk) = &fetched {
             let index = chunk.after.0;
             let advanced_at = Some(now);
             if self.wal_bytes_max(cx, to, index).is_none() {
                 // The logs diverge earlier than it first seemed.
-                return Fetched::Snapshot;
+                return FetchResult::Snapshot;
             }
             // A member that bootstraps without data writes entries in term 1, and a restore puts its snapshot at the
             // same position. A match there does not prove that the follower has the restored state.
             if chunk.after.1 <= 1 && self.needs.get(&to).is_none_or(|need| index < need.index) {
-                return Fetched::Snapshot;
+                return FetchResult::Snapshot;
             }
             let need = self
                 .needs
@@ -208,14 +209,15 @@ impl CatchUp {
     }
 
     /// Finds the followers that have started to catch up, have advanced, or are done.
-    fn observe(&mut self, sample: ProgressSample, compacted: u64) {
+    fn observe(&mut self, sample: ProgressSample, compacted_index: u64) {
         let before = mem::replace(&mut self.sample, sample);
         for (&id, &index) in &self.sample.matched {
             let need = self.needs.get(&id);
             if need.is_some_and(|need| need.advanced_at.is_none() || index < need.index) {
                 continue;
             }
-            let is_lagging = index < before.committed || (need.is_some() && index < compacted);
+            let is_lagging =
+                index < before.committed || (need.is_some() && index < compacted_index);
             let has_advanced = index > before.matched.get(&id).copied().unwrap_or(0);
             if !is_lagging {
                 self.needs.remove(&id);
@@ -270,21 +272,21 @@ impl CatchUp {
     fn update_retention(&mut self, cx: &mut Context) {
         // Recovery needs the later entries anyway.
         let is_released = |index: &u64| *index < self.snapshot_index(cx);
-        let slowest = match cx.leader() {
+        let slowest_index = match cx.leader() {
             Some(_) => cx.progress().iter().map(|(_, matched)| *matched).min(),
             // This member may win the election.
             None => Some(0),
         };
-        let absent = slowest.map(|index| index.max(self.absent_index_min(cx)));
-        let needs = self.needs.values().map(|need| need.index);
-        let installing = cx.progress().into_iter().filter_map(|(id, matched)| {
+        let absent_index = slowest_index.map(|index| index.max(self.absent_index_min(cx)));
+        let needed_indexes = self.needs.values().map(|need| need.index);
+        let installing_indexes = cx.progress().into_iter().filter_map(|(id, matched)| {
             let (index, _) = self.installs.get(&id)?;
             Some(matched.max(*index))
         });
         let retention = Retention {
-            absent: absent.filter(is_released),
-            catching_up: needs
-                .chain(installing)
+            absent: absent_index.filter(is_released),
+            catching_up: needed_indexes
+                .chain(installing_indexes)
                 .chain(self.reads.positions())
                 .min()
                 .filter(is_released),

@@ -22,7 +22,7 @@ fn a_leader_survives_its_own_removal() {
     harness.acknowledge(3, 3);
     assert_eq!(harness.driver.status().committed, 3);
     harness.propose(2);
-    assert_eq!(harness.failed, [(2, ProposeError::Removed)]);
+    assert_eq!(harness.failed_proposals, [(2, ProposeError::Removed)]);
     harness.driver.read(harness.now, 1);
     harness.run_until_idle();
     assert!(harness.reads.is_empty(), "it can no longer answer alone");
@@ -75,31 +75,31 @@ fn a_leader_leaves_a_cluster_of_two_only_after_the_other_member_knows() {
         assert!(harness.conf_states.is_empty(), "member 2 cannot lead alone");
         harness
     };
-    let mut confirmed = departing_leader();
-    let term = confirmed.driver.status().term;
-    confirmed.receive(message_from(2, MessageType::HeartbeatResponse, term));
-    assert!(confirmed.conf_states.is_empty());
-    confirmed.receive(Message {
+    let mut confirmed_leader = departing_leader();
+    let term = confirmed_leader.driver.status().term;
+    confirmed_leader.receive(message_from(2, MessageType::HeartbeatResponse, term));
+    assert!(confirmed_leader.conf_states.is_empty());
+    confirmed_leader.receive(Message {
         index: 3,
         commit: 3,
         ..message_from(2, MessageType::AppendResponse, term)
     });
-    assert_eq!(confirmed.conf_states[0].voters, [2]);
+    assert_eq!(confirmed_leader.conf_states[0].voters, [2]);
 
     let mut with_etcd_peer = departing_leader();
     with_etcd_peer.acknowledge(2, 3);
     assert_eq!(with_etcd_peer.conf_states[0].voters, [2]);
 
-    let mut unconfirmed = departing_leader();
-    unconfirmed.receive(message_from(2, MessageType::AppendResponse, term));
-    for _ in 0..10 * unconfirmed.driver.cx.config.election_ticks {
-        unconfirmed.tick();
+    let mut unconfirmed_leader = departing_leader();
+    unconfirmed_leader.receive(message_from(2, MessageType::AppendResponse, term));
+    for _ in 0..10 * unconfirmed_leader.driver.cx.config.election_ticks {
+        unconfirmed_leader.tick();
     }
-    assert!(unconfirmed.conf_states.is_empty() && !unconfirmed.driver.is_leader());
-    let mut reelected = unconfirmed.elect();
-    reelected.persist();
-    reelected.tick();
-    assert_eq!(reelected.take_sent(MessageType::Heartbeat).len(), 1);
+    assert!(unconfirmed_leader.conf_states.is_empty() && !unconfirmed_leader.driver.is_leader());
+    let mut reelected_leader = unconfirmed_leader.elect();
+    reelected_leader.persist();
+    reelected_leader.tick();
+    assert_eq!(reelected_leader.take_sent(MessageType::Heartbeat).len(), 1);
 }
 
 #[test]
@@ -114,9 +114,9 @@ fn conf_change_type_numbers_match_etcd() {
         }],
         ..message_from(2, MessageType::Propose, 0)
     });
-    let appended = &harness.jobs[0].entries[0];
+    let appended_entry = &harness.jobs[0].entries[0];
     assert_eq!(
-        (appended.entry_type, &appended.data),
+        (appended_entry.entry_type, &appended_entry.data),
         (1, &learner.encode_gogo())
     );
     harness.event(Event::ConfChange(learner));
@@ -136,7 +136,10 @@ fn conf_change_type_numbers_match_etcd() {
     };
     harness.driver.propose(harness.now, vec![second_change]);
     harness.run_until_idle();
-    assert_eq!(harness.failed, [(5, ProposeError::ConfChangePending)]);
+    assert_eq!(
+        harness.failed_proposals,
+        [(5, ProposeError::ConfChangePending)]
+    );
     harness.jobs.clear();
     harness.receive(Message {
         entries: vec![Entry {

@@ -17,7 +17,7 @@ use crate::{bootstrap::BOOTSTRAP_TERM, log::Log, wal::commit::proven_by_changes}
 ///
 /// This is needed at startup, because a torn write can lose the commit index. It is also needed after an append, because
 /// the leader may be an etcd member that has lost its own.
-pub(super) fn commit_proven(cx: &mut Context) {
+pub(super) fn commit_proven_entries(cx: &mut Context) {
     let log = &mut cx.raw_node.raft.raft_log;
     let uncommitted = log.entries(log.committed + 1, None, GetEntriesContext::empty(false));
     let changes = uncommitted
@@ -36,15 +36,15 @@ pub(super) fn commit_proven(cx: &mut Context) {
     }
 }
 
-/// Resets the commit index to `before` if it may cover only some of the bootstrap entries. With just the first of these
+/// Resets the commit index to `previous_commit` if it may cover only some of the bootstrap entries. With just the first of these
 /// entries applied, an initial member that joins late would consider itself the only voter.
 ///
 /// The commit is only delayed, because every leader has an entry of its own term after them.
-pub(super) fn keep_bootstrap_together(cx: &mut Context, before: u64) {
+pub(super) fn avoid_partial_bootstrap_commit(cx: &mut Context, previous_commit: u64) {
     let term = cx.term();
     let log = &mut cx.raw_node.raft.raft_log;
-    if log.committed > before && term > BOOTSTRAP_TERM && may_split_bootstrap(log) {
-        log.committed = before;
+    if log.committed > previous_commit && term > BOOTSTRAP_TERM && may_split_bootstrap(log) {
+        log.committed = previous_commit;
     }
 }
 

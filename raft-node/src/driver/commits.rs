@@ -66,11 +66,11 @@ pub(super) fn depends_on_own_write(cx: &Context) -> bool {
     let raft = &cx.raw_node.raft;
     let prs = raft.prs();
     let log = &raft.raft_log;
-    let voters = prs.conf().to_conf_state();
-    if !voters.get_voters_outgoing().is_empty() {
+    let conf_state = prs.conf().to_conf_state();
+    if !conf_state.get_voters_outgoing().is_empty() {
         return true;
     }
-    let mut matched: Vec<u64> = voters
+    let mut matched: Vec<u64> = conf_state
         .get_voters()
         .iter()
         .map(|id| match prs.get(*id) {

@@ -37,7 +37,7 @@ pub(crate) struct Effects {
     pub fatal: Option<String>,
 }
 
-/// The argument through which a component queries and changes raft, and emits effects.
+/// The context through which a component queries and modifies raft, and emits effects.
 pub(super) struct Context {
     pub raw_node: RawNode<Log>,
     pub config: NodeConfig,

@@ -10,7 +10,7 @@ use crate::admit::DropReason;
 /// Remembers what was last logged.
 #[derive(Default)]
 pub(super) struct DropLog {
-    /// Unacceptable entries are not logged again before this time.
+    /// Dropped invalid entries are not logged as an error again before this time.
     conflict_quiet_until: Duration,
     backlog: Option<DropReason>,
 }

@@ -32,7 +32,7 @@ use super::context::Context;
 
 /// The context of a suspecting candidate's vote requests.
 const CAMPAIGN_EARLY: &[u8] = b"CampaignEarly";
-/// Followers campaign in the order of their IDs, this many per tick.
+/// Followers campaign in the order of their IDs, in time slots. This is the number of slots per tick.
 const SLOTS_PER_TICK: u32 = 10;
 /// How long a member that grants a pre-vote postpones its own. A tick is meant to cover a round trip.
 const POSTPONE_TICKS: u32 = 2;
@@ -96,16 +96,17 @@ impl Failover {
 
     /// Returns the leader to report to the application.
     pub(super) fn reported_leader(&self, cx: &Context) -> Option<MemberId> {
-        cx.leader().or_else(|| Some(self.current(cx)?.leader))
+        cx.leader()
+            .or_else(|| Some(self.active_suspicion(cx)?.leader))
     }
 
     /// Returns when [`campaign`](Self::campaign) must be called next.
     pub(super) fn next_campaign_at(&self, cx: &Context) -> Option<Duration> {
-        self.current(cx)?.campaign_at
+        self.active_suspicion(cx)?.campaign_at
     }
 
     /// Returns the suspicion, unless an election has started or the ordinary timer has taken over.
-    fn current(&self, cx: &Context) -> Option<&Suspicion> {
+    fn active_suspicion(&self, cx: &Context) -> Option<&Suspicion> {
         let suspicion = self.suspicion.as_ref()?;
         (suspicion.term == cx.term() && suspicion.remaining_ticks > 0).then_some(suspicion)
     }

@@ -1,7 +1,8 @@
 //! Log replication with pipelining (Raft thesis, §10.2.2) and flow control in bytes: what each follower is sent, and when.
 //!
-//! raft-rs counts inflight messages, and repeats a probe with its entries after each heartbeat response. So it only finds out
-//! where the log of a follower ends. Its own window is kept shut, and the appends from there on are built here.
+//! raft-rs counts inflight messages, and repeats a probe with its entries after each heartbeat response. It is
+//! therefore used only to find where a follower's log ends. Its own inflight window is kept closed, and all later
+//! appends are built here.
 //!
 //! raft-rs only knows the in-memory log. It could fetch entries asynchronously, but not their terms, so probes at earlier
 //! positions are built here too, from what `catch_up` reads from the WAL.
@@ -26,7 +27,7 @@ use transport_core::{
     raftpb::{Message, MessageType},
 };
 
-use super::{catch_up::CatchUp, context::Context, wal_reads::Fetched};
+use super::{catch_up::CatchUp, context::Context, wal_reads::FetchResult};
 use crate::{
     NodeConfig,
     log::{Log, entry_bytes},
@@ -72,9 +73,9 @@ struct Flow {
     silent_ticks: usize,
     /// Whether its last heartbeat response reported entries that are waiting for its disk.
     is_syncing: bool,
-    /// Whether it got an append in this tick.
+    /// Whether the follower was sent an append in this tick.
     has_sent_this_tick: bool,
-    /// Whether it needs an append even if there are no entries for it.
+    /// Whether the follower needs an append even if there are no entries for it.
     is_due: bool,
     /// Smoothed time until an append is acknowledged.
     latency: Option<Duration>,
@@ -160,21 +161,21 @@ impl Flows {
 
     pub(super) fn tick(&mut self, cx: &Context) {
         let is_leader = cx.is_leader();
-        let members = cx.raw_node.raft.prs();
+        let progress_tracker = cx.raw_node.raft.prs();
         self.by_id.retain(|id, flow| {
             flow.has_sent_this_tick = false;
             flow.silent_ticks = flow.silent_ticks.saturating_add(1);
-            is_leader && members.get(*id).is_some()
+            is_leader && progress_tracker.get(*id).is_some()
         });
     }
 
-    /// Adds the appends that are due to raft's messages. Call this once before each Ready. `announced` is the commit
+    /// Adds the appends that are due to raft's messages. Call this once before each Ready. `announced_commit` is the commit
     /// index that every follower must receive.
     pub(super) fn flush_appends(
         &mut self,
         cx: &mut Context,
         now: Duration,
-        announced: u64,
+        announced_commit: u64,
         catch_up: &mut CatchUp,
     ) {
         if !cx.is_leader() {
@@ -188,7 +189,7 @@ impl Flows {
         followers.extend(raft.prs().iter().map(|(id, _)| *id));
         for to in followers.drain(..).filter(|id| *id != local_id) {
             let flow = self.flow_mut(term, to);
-            while let Some(mut append) = flow.next_append(cx, now, to, announced, catch_up) {
+            while let Some(mut append) = flow.next_append(cx, now, to, announced_commit, catch_up) {
                 append.from = local_id;
                 append.to = to;
                 append.term = term;
@@ -222,23 +223,23 @@ impl Flow {
         cx: &mut Context,
         now: Duration,
         to: u64,
-        announced: u64,
+        announced_commit: u64,
         catch_up: &mut CatchUp,
     ) -> Option<eraftpb::Message> {
         let progress = cx.raw_node.raft.prs().get(to)?;
         let log = cx.log();
         self.update(now, progress);
-        let next = progress.next_idx;
+        let next_index = progress.next_idx;
         let is_probe = progress.state == ProgressState::Probe;
         let (is_due, has_capacity) = match progress.state {
             ProgressState::Replicate => {
                 let has_capacity = self.has_capacity(&cx.config);
-                let has_updates = next <= log.last_index() || self.commit < announced;
+                let has_updates = next_index <= log.last_index() || self.commit < announced_commit;
                 (self.is_due || has_capacity && has_updates, has_capacity)
             }
             // These probes follow the same rules as those in `admit_probe`.
-            ProgressState::Probe if next < log.first_index() && !progress.paused => {
-                let is_first = self.probed_index != Some(next - 1);
+            ProgressState::Probe if next_index < log.first_index() && !progress.paused => {
+                let is_first = self.probed_index != Some(next_index - 1);
                 (is_first || !self.has_sent_this_tick, is_first)
             }
             _ => return None,
@@ -247,13 +248,15 @@ impl Flow {
             return None;
         }
         let append = match self.position {
-            Some(position) if !has_capacity && position.0 + 1 == next => {
+            Some(position) if !has_capacity && position.0 + 1 == next_index => {
                 empty_append(log, position)
             }
-            _ if next < log.first_index() => self.fetch(cx, now, to, has_capacity, catch_up)?,
+            _ if next_index < log.first_index() => {
+                self.fetch(cx, now, to, has_capacity, catch_up)?
+            }
             _ => append_at(
                 log,
-                next,
+                next_index,
                 has_capacity.then_some(cx.config.append_bytes_max),
             )?,
         };
@@ -296,7 +299,7 @@ impl Flow {
             _ => Start::after(index),
         };
         match catch_up.fetch(cx, now, MemberId(to), start) {
-            Fetched::Entries(chunk) => {
+            FetchResult::Entries(chunk) => {
                 let mut append = empty_append(cx.log(), chunk.after);
                 if has_capacity {
                     let entries = chunk.entries.into_iter().map(eraftpb::Entry::try_from);
@@ -305,8 +308,8 @@ impl Flow {
                 }
                 Some(append)
             }
-            Fetched::Pending => None,
-            Fetched::Snapshot => {
+            FetchResult::Pending => None,
+            FetchResult::Snapshot => {
                 self.hint = None;
                 self.probed_index = None;
                 if !is_probe {
@@ -361,8 +364,8 @@ impl Flow {
         max_bytes: u64,
     ) -> bool {
         if self.probed_index != Some(probe.index) {
-            if let Some(mut full) = append_at(log, probe.index + 1, Some(max_bytes)) {
-                probe.set_entries(full.take_entries());
+            if let Some(mut full_append) = append_at(log, probe.index + 1, Some(max_bytes)) {
+                probe.set_entries(full_append.take_entries());
             }
         } else if self.has_sent_this_tick {
             return false;
@@ -425,15 +428,19 @@ fn apply_response(progress: &mut Progress, response: &Message) {
     }
 }
 
-/// Builds an append with up to `bytes` of entries starting at `next`, or an empty one. Returns `None` if its position
+/// Builds an append with up to `max_bytes` of entries starting at `next_index`, or an empty one. Returns `None` if its position
 /// is compacted.
-fn append_at(log: &RaftLog<Log>, next: u64, bytes: Option<u64>) -> Option<eraftpb::Message> {
-    if next < log.first_index() {
+fn append_at(
+    log: &RaftLog<Log>,
+    next_index: u64,
+    max_bytes: Option<u64>,
+) -> Option<eraftpb::Message> {
+    if next_index < log.first_index() {
         return None;
     }
-    let mut append = empty_append(log, (next - 1, log.term(next - 1).ok()?));
-    if let Some(bytes) = bytes {
-        let entries = log.entries(next, bytes, GetEntriesContext::empty(false));
+    let mut append = empty_append(log, (next_index - 1, log.term(next_index - 1).ok()?));
+    if let Some(max_bytes) = max_bytes {
+        let entries = log.entries(next_index, max_bytes, GetEntriesContext::empty(false));
         append.set_entries(entries.ok()?.into());
     }
     Some(append)

@@ -36,8 +36,8 @@ struct Fuzzer {
     loops: Loops<Machine, Outbox>,
     machine: MachineDisk,
     steps: usize,
-    admitted: usize,
-    roles: [usize; 4],
+    admitted_count: usize,
+    iterations_per_role: [usize; 4],
 }
 
 impl Fuzzer {
@@ -56,7 +56,7 @@ impl Fuzzer {
         };
         let outbox = Outbox::default();
         outbox.removed.lock().insert(9);
-        let assembled = assemble(
+        let loops_result = assemble(
             config,
             LogDisk::new(seed).open(1, &members),
             Machine::open(machine.clone()),
@@ -66,11 +66,11 @@ impl Fuzzer {
         Fuzzer {
             rng: SmallRng::seed_from_u64(seed),
             now: Duration::ZERO,
-            loops: assembled.expect("a new log"),
+            loops: loops_result.expect("a new log"),
             machine,
             steps: 0,
-            admitted: 0,
-            roles: [0; 4],
+            admitted_count: 0,
+            iterations_per_role: [0; 4],
         }
     }
 
@@ -121,7 +121,7 @@ impl Fuzzer {
         }
     }
 
-    fn entries(&mut self, mut index: u64, mut term: u64, max_term: u64) -> Vec<Entry> {
+    fn random_entries(&mut self, mut index: u64, mut term: u64, max_term: u64) -> Vec<Entry> {
         let count = self.rng.random_range(0..5);
         (0..count)
             .map(|_| {
@@ -133,7 +133,7 @@ impl Fuzzer {
                     1..=15 => actual_term.max(term).max(1).min(max_term.max(1)),
                     _ => max_term,
                 };
-                let (entry_type, data) = self.payload();
+                let (entry_type, data) = self.random_payload();
                 Entry {
                     entry_type,
                     term,
@@ -148,7 +148,7 @@ impl Fuzzer {
             .collect()
     }
 
-    fn payload(&mut self) -> (i32, Bytes) {
+    fn random_payload(&mut self) -> (i32, Bytes) {
         match self.rng.random_range(0..40) {
             0 => (self.rng.random_range(2..9), Bytes::new()),
             1 => (1, Bytes::from(vec![self.rng.random(), self.rng.random()])),
@@ -166,23 +166,23 @@ impl Fuzzer {
         }
     }
 
-    fn ids(&mut self, max: usize) -> Vec<u64> {
+    fn random_ids(&mut self, max: usize) -> Vec<u64> {
         let count = self.rng.random_range(0..=max);
         (0..count)
             .map(|_| self.rng.random_range(0..=MEMBERS))
             .collect()
     }
 
-    fn snapshot(&mut self, max_term: u64) -> Snapshot {
+    fn random_snapshot(&mut self, max_term: u64) -> Snapshot {
         let index = self.random_index();
         let mut state = ConfState {
-            voters: self.ids(3),
-            learners: self.ids(1),
+            voters: self.random_ids(3),
+            learners: self.random_ids(1),
             ..ConfState::default()
         };
         match self.rng.random_range(0..10) {
             0 => state.auto_leave = true,
-            1 => state.voters_outgoing = self.ids(1),
+            1 => state.voters_outgoing = self.random_ids(1),
             2..=6 => {
                 state.voters = (1..=self.rng.random_range(1..4)).collect();
                 state.learners = Vec::new();
@@ -197,7 +197,7 @@ impl Fuzzer {
         raftpb::snapshot(index, term, state, "")
     }
 
-    fn message(&mut self) -> Message {
+    fn random_message(&mut self) -> Message {
         let status = self.driver().status();
         let kind = self.rng.random_range(0..26);
         let has_no_term =
@@ -210,7 +210,7 @@ impl Fuzzer {
         };
         let index = self.random_index();
         let log_term = self.term_at(index);
-        let entries = self.entries(index, log_term, term);
+        let entries = self.random_entries(index, log_term, term);
         let leader = status.leader.map_or(0, |leader| leader.0);
         let from = if leader > 1 && self.rng.random() {
             leader
@@ -218,7 +218,7 @@ impl Fuzzer {
             self.rng.random_range(0..10)
         };
         let snapshot = (kind == MessageType::Snapshot as i32 || self.rng.random_range(0..50) == 0)
-            .then(|| self.snapshot(term).into());
+            .then(|| self.random_snapshot(term).into());
         let is_transfer = self.rng.random_range(0..30) == 0;
         Message {
             msg_type: kind,
@@ -245,7 +245,7 @@ impl Fuzzer {
     }
 
     fn receive(&mut self) {
-        let mut message = self.message();
+        let mut message = self.random_message();
         if let Ok(mut converted) = raft::eraftpb::Message::try_from(message.clone())
             && message.reject_hint.is_multiple_of(2)
         {
@@ -261,7 +261,7 @@ impl Fuzzer {
         if lost_log::evidence(cx, membership.voters(), &message, verdict).is_some() {
             return;
         }
-        self.admitted += usize::from(verdict.is_ok());
+        self.admitted_count += usize::from(verdict.is_ok());
         let inbox = &self.loops.raft.shared().inbox;
         assert!(inbox.try_push_message(&mut Some(message)).is_ok());
         // Usually process the message on its own, so that it is handled in the state that it was generated for.
@@ -307,7 +307,7 @@ impl Fuzzer {
     }
 
     fn propose(&mut self) {
-        let (kind, data) = self.payload();
+        let (kind, data) = self.random_payload();
         // The node encodes local configuration changes itself, so they are always valid.
         let is_decodable = admit::parse_conf_change(&data).is_some();
         let kind = if kind == 1 && is_decodable {
@@ -342,7 +342,7 @@ impl Fuzzer {
         // A queued message may prove a lost log in the later state in which it is handled.
         let has_failed = shared.watch_fatal().borrow().is_some();
         assert_eq!(has_failed, self.driver().status().log_lost);
-        self.roles[self.driver().status().role as usize] += 1;
+        self.iterations_per_role[self.driver().status().role as usize] += 1;
     }
 
     fn write(&mut self) {
@@ -352,7 +352,7 @@ impl Fuzzer {
 
     fn apply(&mut self) {
         let flush = self.rng.random();
-        self.machine.flush.store(flush, Ordering::SeqCst);
+        self.machine.should_flush.store(flush, Ordering::SeqCst);
         self.loops
             .apply
             .run_once()
@@ -363,25 +363,29 @@ impl Fuzzer {
 #[test]
 fn no_admitted_message_crashes_the_driver() {
     let mut messages = 0;
-    let mut admitted = 0;
-    let mut roles = [0; 4];
+    let mut admitted_count = 0;
+    let mut iterations_per_role = [0; 4];
     for seed in 0..1000 * crate::sim::seeds_factor() {
-        let run = std::panic::catch_unwind(|| {
+        let result = std::panic::catch_unwind(|| {
             let mut fuzzer = Fuzzer::new(seed);
             while fuzzer.steps < 500 && !fuzzer.driver().status().log_lost {
                 fuzzer.step();
             }
             fuzzer
         });
-        let fuzzer = run.unwrap_or_else(|_| panic!("seed {seed}"));
+        let fuzzer = result.unwrap_or_else(|_| panic!("seed {seed}"));
         messages += fuzzer.steps * 4 / 5;
-        admitted += fuzzer.admitted;
-        (0..4).for_each(|role| roles[role] += fuzzer.roles[role]);
+        admitted_count += fuzzer.admitted_count;
+        (0..4).for_each(|role| iterations_per_role[role] += fuzzer.iterations_per_role[role]);
     }
-    println!("about {messages} messages, {admitted} admitted, iterations per role {roles:?}");
-    assert!(messages >= 200_000 && admitted > 50_000);
+    println!(
+        "about {messages} messages, {admitted_count} admitted, iterations per role {iterations_per_role:?}"
+    );
+    assert!(messages >= 200_000 && admitted_count > 50_000);
     assert!(
-        roles.iter().all(|iterations| *iterations > 1000),
-        "{roles:?}"
+        iterations_per_role
+            .iter()
+            .all(|iterations| *iterations > 1000),
+        "{iterations_per_role:?}"
     );
 }

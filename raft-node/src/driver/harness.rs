@@ -19,7 +19,7 @@ pub(super) struct Harness {
     pub sent: Vec<Message>,
     pub jobs: Vec<Job>,
     pub tasks: Vec<ApplyTask>,
-    pub failed: Vec<(u64, ProposeError)>,
+    pub failed_proposals: Vec<(u64, ProposeError)>,
     pub reads: Vec<(u64, u64)>,
     pub conf_states: Vec<ConfState>,
     pub files: Vec<FileTask>,
@@ -78,7 +78,7 @@ impl Harness {
             sent: Vec::new(),
             jobs: Vec::new(),
             tasks: Vec::new(),
-            failed: Vec::new(),
+            failed_proposals: Vec::new(),
             reads: Vec::new(),
             conf_states: Vec::new(),
             files: Vec::new(),
@@ -105,8 +105,8 @@ impl Harness {
             }
         }
         let failed = effects.failed_proposals.into_iter();
-        self.failed
-            .extend(failed.map(|(caller, error)| (caller.id, error)));
+        self.failed_proposals
+            .extend(failed.map(|(requester, error)| (requester.id, error)));
         self.reads.extend(effects.confirmed_reads);
         let is_announcement = |m: &Message| {
             m.kind() == Some(MessageType::Heartbeat) && m.context == transfer::ANNOUNCEMENT
@@ -143,10 +143,12 @@ impl Harness {
 
     /// Makes all jobs durable, and sends the messages that waited for them.
     pub(super) fn persist(&mut self) {
-        while let Some(last) = self.jobs.last().map(|job| job.number) {
+        while let Some(last_number) = self.jobs.last().map(|job| job.number) {
             let deferred = self.jobs.drain(..).flat_map(|job| job.messages);
             self.sent.extend(deferred.collect::<Vec<_>>());
-            self.event(Event::Persisted { number: last });
+            self.event(Event::Persisted {
+                number: last_number,
+            });
         }
     }
 
@@ -207,10 +209,10 @@ impl Harness {
     pub(super) fn become_leader(self) -> Self {
         let mut harness = self.elect();
         harness.persist();
-        let last = harness.driver.status().last_index;
+        let last_index = harness.driver.status().last_index;
         let members = harness.driver.progress().len() as u64;
         for peer in 2..=members {
-            harness.acknowledge(peer, last);
+            harness.acknowledge(peer, last_index);
         }
         harness.apply();
         harness.persist();

@@ -1,4 +1,4 @@
-//! Handles incoming messages: validates them with [`admit`], shows them to the components, and steps raft.
+//! Handles incoming messages: validates them with [`admit`], passes them to the driver's components, and steps raft.
 
 use std::time::Duration;
 
@@ -96,7 +96,7 @@ impl Driver {
             },
             MessageType::Heartbeat => lifted_fence = self.proposer.on_heartbeat(cx, &message),
             MessageType::HeartbeatResponse if message.context == ANNOUNCEMENT => {
-                self.transfer.acknowledged(cx, &message)
+                self.transfer.on_acknowledged(cx, &message)
             }
             _ => {}
         }
@@ -119,16 +119,16 @@ impl Driver {
                 let committed = cx.log().committed;
                 let has_change = message.entries.iter().any(commit_index::is_conf_change);
                 let result = self.leader_commit.step_append(cx, message);
-                commit_index::keep_bootstrap_together(cx, committed);
+                commit_index::avoid_partial_bootstrap_commit(cx, committed);
                 if has_change {
-                    commit_index::commit_proven(cx);
+                    commit_index::commit_proven_entries(cx);
                 }
                 result
             }
             MessageType::Heartbeat => {
                 let committed = cx.log().committed;
                 let result = cx.raw_node.step(message);
-                commit_index::keep_bootstrap_together(cx, committed);
+                commit_index::avoid_partial_bootstrap_commit(cx, committed);
                 if let Some(fence) = lifted_fence {
                     fence.lift(&mut cx.raw_node.raft, from);
                 }

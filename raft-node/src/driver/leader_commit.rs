@@ -51,7 +51,7 @@ impl LeaderCommit {
         verdict: Result<MessageType, DropReason>,
     ) {
         self.follows_heartbeat |= verdict == Ok(MessageType::Heartbeat);
-        let reported = match verdict {
+        let reported_commit = match verdict {
             Ok(MessageType::Append) | Err(DropReason::ApplyBacklog | DropReason::WalBacklog)
                 if message.kind() == Some(MessageType::Append) =>
             {
@@ -61,7 +61,7 @@ impl LeaderCommit {
             _ => return,
         };
         if message.term >= cx.term() {
-            self.index = self.index.max(reported);
+            self.index = self.index.max(reported_commit);
             let last = message
                 .entries
                 .last()
@@ -85,8 +85,8 @@ impl LeaderCommit {
 
     /// Steps an append, and drops the response if the append has only raised the commit index.
     ///
-    /// The leader needs no such response: an entry of its own term came with an earlier append, which had one. If that was
-    /// lost, the leader asks again after a heartbeat.
+    /// The leader does not need that response, because an entry of its own term arrived in an earlier append, which was
+    /// acknowledged. If that acknowledgement was lost, the leader probes again after a heartbeat.
     pub(super) fn step_append(
         &mut self,
         cx: &mut Context,
@@ -95,18 +95,18 @@ impl LeaderCommit {
         let may_be_probe = mem::take(&mut self.follows_heartbeat);
         let is_known = append.entries.is_empty() && append.log_term == append.term;
         let raft = &cx.raw_node.raft;
-        let before = raft.raft_log.committed;
+        let previous_commit = raft.raft_log.committed;
         let message_count = raft.msgs.len();
         cx.raw_node.step(append)?;
         let raft = &mut cx.raw_node.raft;
         let log = &raft.raft_log;
-        if may_be_probe || !is_known || log.committed == before {
+        if may_be_probe || !is_known || log.committed == previous_commit {
             return Ok(());
         }
         // A leader that removes itself waits for the commit index in the response; see `membership`.
         let is_normal = |entry: &eraftpb::Entry| entry.get_entry_type() == EntryType::EntryNormal;
         let committed = log.slice(
-            before + 1,
+            previous_commit + 1,
             log.committed + 1,
             None,
             GetEntriesContext::empty(false),

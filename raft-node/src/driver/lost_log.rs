@@ -31,7 +31,7 @@ pub(super) fn evidence(
             )
         }
         Ok(MessageType::Append | MessageType::Heartbeat | MessageType::Snapshot)
-            if excludes_leader_in(cx, voters, message.term) =>
+            if rules_out_other_leader(cx, voters, message.term) =>
         {
             format!(
                 "both this member and member {from} claim to be the leader, the latter in term {}",
@@ -43,7 +43,7 @@ pub(super) fn evidence(
 }
 
 /// Whether no other member can lead in `term`. A term has one leader, and the only voter has no successor.
-fn excludes_leader_in(cx: &Context, voters: &[u64], term: u64) -> bool {
+fn rules_out_other_leader(cx: &Context, voters: &[u64], term: u64) -> bool {
     let raft = &cx.raw_node.raft;
     let is_alone =
         || voters == [cx.id().0] && !raft.has_pending_conf() && raft.commit_to_current_term();

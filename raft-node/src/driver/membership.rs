@@ -31,7 +31,7 @@ pub(super) struct Membership {
     /// The configuration at the state machine's index. While a snapshot is being installed, raft's own is newer.
     pub configuration: ConfState,
     /// The index and configuration of each received snapshot that is not installed yet.
-    installing: VecDeque<(u64, ConfState)>,
+    installing_snapshots: VecDeque<(u64, ConfState)>,
     /// The index of the latest change.
     index: u64,
     /// The number of the Ready that persists the latest change's commit index.
@@ -43,7 +43,7 @@ pub(super) struct Membership {
     /// The highest commit index that another voter knows.
     peer_commit_index: u64,
     /// Whether the voter that acknowledged entries last runs etcd, which never reports its commit index.
-    never_confirms: bool,
+    peer_never_confirms: bool,
 }
 
 impl Membership {
@@ -63,18 +63,19 @@ impl Membership {
         if !snapshot.is_empty() {
             let metadata = snapshot.get_metadata();
             let configuration = metadata.get_conf_state().clone().into();
-            self.installing.push_back((metadata.index, configuration));
+            self.installing_snapshots
+                .push_back((metadata.index, configuration));
         }
     }
 
     pub(super) fn is_installing_snapshot(&self) -> bool {
-        !self.installing.is_empty()
+        !self.installing_snapshots.is_empty()
     }
 
     /// Adopts the configurations of the snapshots up to `index`, which the state machine has installed.
     pub(super) fn on_applied(&mut self, cx: &mut Context, index: u64) {
         while let Some((snapshot_index, state)) = self
-            .installing
+            .installing_snapshots
             .pop_front_if(|(snapshot_index, _)| *snapshot_index <= index)
         {
             self.configuration = normalized(&state);
@@ -100,11 +101,11 @@ impl Membership {
         self.commit_ready_number == number
     }
 
-    /// Returns the member whose removal is committed, but is not yet durable as of the Ready `durable`. It must not be
+    /// Returns the member whose removal is committed, but is not yet durable as of the Ready `durable_ready_number`. It must not be
     /// notified yet.
-    pub(super) fn unsynced_removal(&self, durable: u64) -> Option<u64> {
+    pub(super) fn unsynced_removal(&self, durable_ready_number: u64) -> Option<u64> {
         let (member, ready_number) = self.removal;
-        (ready_number > durable).then_some(member)
+        (ready_number > durable_ready_number).then_some(member)
     }
 
     /// Whether a change waits for the disk or for another member.
@@ -123,7 +124,7 @@ impl Membership {
             self.peer_commit_index = self.peer_commit_index.max(message.commit);
             // Without an index, the response only reports a newer term.
             if kind == T::AppendResponse && !message.reject && message.index > 0 {
-                self.never_confirms = message.commit == 0;
+                self.peer_never_confirms = message.commit == 0;
             }
         }
     }
@@ -135,9 +136,10 @@ impl Membership {
         }
     }
 
-    /// Whether the other voter of two has nothing more to confirm.
+    /// Returns whether the other voter in a two-member cluster has confirmed the latest change, or never sends
+    /// confirmations.
     fn is_confirmed(&self) -> bool {
-        self.peer_commit_index >= self.index || self.never_confirms
+        self.peer_commit_index >= self.index || self.peer_never_confirms
     }
 
     /// Queues a committed change that the state machine has validated. The state machine waits for the result.
@@ -145,9 +147,9 @@ impl Membership {
         self.pending_change = Some(change);
     }
 
-    /// Applies the queued change if it may take effect now. `durable` is the number of the last durable Ready.
-    pub(super) fn resume(&mut self, cx: &mut Context, durable: u64) {
-        let is_durable = durable >= self.commit_ready_number;
+    /// Applies the queued change if it may take effect now. `durable_ready_number` is the number of the last durable Ready.
+    pub(super) fn resume(&mut self, cx: &mut Context, durable_ready_number: u64) {
+        let is_durable = durable_ready_number >= self.commit_ready_number;
         let Some(change) = self.pending_change.take_if(|_| is_durable) else {
             return;
         };
@@ -177,7 +179,7 @@ impl Membership {
         let next = conf_change::next_conf_state(&self.configuration, change);
         let has_pending_snapshot = cx.raw_node.raft.raft_log.unstable_snapshot().is_some();
         // After a snapshot was stepped, raft has the configuration of a later index already.
-        if self.installing.is_empty() && !has_pending_snapshot {
+        if self.installing_snapshots.is_empty() && !has_pending_snapshot {
             match conf_change::apply(&mut cx.raw_node, change) {
                 Ok(state) if state == next => {}
                 Ok(state) => {

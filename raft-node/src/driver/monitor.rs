@@ -21,7 +21,7 @@ pub(super) struct HealthInputs {
     /// A fault that another thread or the application has reported.
     pub reported_fault: Option<Fault>,
     /// The oldest Ready that waits for a sync.
-    pub syncing: Option<u64>,
+    pub syncing_ready: Option<u64>,
     /// The highest index that is known to be committed, even if its entry is missing here.
     pub committed: u64,
     pub applied: u64,
@@ -38,9 +38,9 @@ pub(super) struct Monitor {
     /// Ticks without an applied entry after which the member is stuck.
     stuck_ticks: u64,
     ticks: u64,
-    /// The sync in progress, and the tick that first saw it.
-    syncing: Option<(u64, u64)>,
-    /// Commit indexes that are not applied yet, each with the tick that first saw it.
+    /// The number of the Ready that is being synced, and the tick at which that sync was first observed.
+    current_sync: Option<(u64, u64)>,
+    /// Commit indexes that are not applied yet, each with the tick at which it was first observed.
     unapplied: VecDeque<(u64, u64)>,
     committed: u64,
     /// The last tick at which the commit index advanced, or could not be expected to.
@@ -62,7 +62,7 @@ impl Monitor {
             stall_ticks: ticks(config.disk_stall_max),
             stuck_ticks: ticks(config.request_timeout),
             ticks: 0,
-            syncing: None,
+            current_sync: None,
             unapplied: VecDeque::new(),
             committed: 0,
             committed_at: 0,
@@ -81,7 +81,7 @@ impl Monitor {
     /// Returns the new health if it has changed.
     pub(super) fn tick(&mut self, inputs: HealthInputs) -> Option<Health> {
         self.ticks += 1;
-        let sync_ticks = self.sync_ticks(inputs.syncing);
+        let sync_ticks = self.sync_ticks(inputs.syncing_ready);
         let is_blocked = self.commit_ticks(inputs, sync_ticks) >= self.stuck_ticks;
         let is_stuck = self.idle_ticks(inputs) >= self.stuck_ticks;
         let lag = self.lag_ticks(inputs);
@@ -98,8 +98,8 @@ impl Monitor {
                 self.catch_up_index = inputs.committed;
                 Health::Behind(fault)
             }
-            (_, Health::Behind(before)) if inputs.applied < self.catch_up_index => {
-                Health::Behind(before)
+            (_, Health::Behind(previous_fault)) if inputs.applied < self.catch_up_index => {
+                Health::Behind(previous_fault)
             }
             (Some(fault), _) => Health::Unwell(fault),
             (None, _) if is_corrupt => Health::Unwell(Fault::Damaged),
@@ -113,11 +113,11 @@ impl Monitor {
     }
 
     /// Returns the number of ticks for which the current sync has been pending.
-    fn sync_ticks(&mut self, syncing: Option<u64>) -> u64 {
-        if self.syncing.map(|(number, _)| number) != syncing {
-            self.syncing = syncing.map(|number| (number, self.ticks));
+    fn sync_ticks(&mut self, syncing_ready: Option<u64>) -> u64 {
+        if self.current_sync.map(|(number, _)| number) != syncing_ready {
+            self.current_sync = syncing_ready.map(|number| (number, self.ticks));
         }
-        self.syncing.map_or(0, |(_, since)| self.ticks - since)
+        self.current_sync.map_or(0, |(_, since)| self.ticks - since)
     }
 
     /// Returns the number of ticks for which entries have been waiting without any being committed.
@@ -183,7 +183,7 @@ mod tests {
 
     const HEALTHY: HealthInputs = HealthInputs {
         reported_fault: None,
-        syncing: None,
+        syncing_ready: None,
         committed: 0,
         applied: 0,
         last_index: None,
@@ -203,19 +203,19 @@ mod tests {
 
     #[test]
     fn slow_disks_and_a_slow_state_machine_are_not_faults() {
-        let slow = |tick| HealthInputs {
-            syncing: Some(tick / 9),
+        let slow_inputs = |tick| HealthInputs {
+            syncing_ready: Some(tick / 9),
             committed: tick * 10,
             applied: tick / 20,
             ..HEALTHY
         };
-        assert_eq!(health_changes(slow), []);
+        assert_eq!(health_changes(slow_inputs), []);
     }
 
     #[test]
     fn a_member_that_has_all_committed_entries_is_not_behind() {
         let hanging_disk = |tick| HealthInputs {
-            syncing: (tick < 80).then_some(1),
+            syncing_ready: (tick < 80).then_some(1),
             ..HEALTHY
         };
         let unhealthy = Health::Unwell(Fault::DiskStalled);
@@ -223,31 +223,34 @@ mod tests {
             health_changes(hanging_disk),
             [(70, unhealthy), (80, Health::Well)]
         );
-        let full = |tick| HealthInputs {
+        let full_disk = |tick| HealthInputs {
             reported_fault: Some(Fault::DiskFull),
             committed: tick + 1,
             applied: tick,
             ..HEALTHY
         };
-        assert_eq!(health_changes(full), [(0, Health::Unwell(Fault::DiskFull))]);
+        assert_eq!(
+            health_changes(full_disk),
+            [(0, Health::Unwell(Fault::DiskFull))]
+        );
     }
 
     #[test]
     fn a_slow_disk_is_not_a_fault_if_the_other_disks_are_slow_too() {
         // Each sync takes 35 ticks. The other members' syncs finish 20 ticks before this member's.
-        let slow = |tick: u64| HealthInputs {
-            syncing: Some(tick / 35),
+        let slow_inputs = |tick: u64| HealthInputs {
+            syncing_ready: Some(tick / 35),
             committed: (tick + 20) / 35,
             applied: tick / 35,
             last_index: Some(tick / 35 + 1),
             ..HEALTHY
         };
-        assert_eq!(health_changes(slow), []);
+        assert_eq!(health_changes(slow_inputs), []);
     }
 
     #[test]
     fn a_member_is_unhealthy_while_its_leader_commits_nothing() {
-        let blocked = |tick: u64| HealthInputs {
+        let blocked_inputs = |tick: u64| HealthInputs {
             committed: (tick >= 90).into(),
             applied: (tick >= 90).into(),
             last_index: Some(1),
@@ -255,7 +258,7 @@ mod tests {
         };
         let unhealthy = Health::Unwell(Fault::NoCommits);
         assert_eq!(
-            health_changes(blocked),
+            health_changes(blocked_inputs),
             [(69, unhealthy), (90, Health::Well)]
         );
     }
@@ -264,7 +267,7 @@ mod tests {
     fn a_member_stays_behind_until_it_has_caught_up() {
         // The disk hangs for 30 ticks. Then the member applies twice as fast as the others commit.
         let hanging_disk = |tick: u64| HealthInputs {
-            syncing: (tick < 30).then_some(1),
+            syncing_ready: (tick < 30).then_some(1),
             committed: tick + 1,
             applied: (tick.saturating_sub(30) * 2).min(tick + 1),
             ..HEALTHY
@@ -279,7 +282,7 @@ mod tests {
     #[test]
     fn a_member_with_a_constant_lag_becomes_healthy_again() {
         let hanging_disk = |tick: u64| HealthInputs {
-            syncing: (tick < 30).then_some(1),
+            syncing_ready: (tick < 30).then_some(1),
             committed: tick + 15,
             applied: if tick < 30 { 0 } else { tick },
             ..HEALTHY
@@ -293,24 +296,27 @@ mod tests {
 
     #[test]
     fn a_member_that_applies_nothing_is_stuck_only_if_clients_can_go_elsewhere() {
-        let idle = |has_others| HealthInputs {
+        let idle_inputs = |has_others| HealthInputs {
             committed: 1,
             has_others,
             ..HEALTHY
         };
         let stuck = Health::Behind(Fault::Stuck);
-        assert_eq!(health_changes(|_| idle(true)), [(69, stuck)]);
-        assert_eq!(health_changes(|_| idle(false)), []);
+        assert_eq!(health_changes(|_| idle_inputs(true)), [(69, stuck)]);
+        assert_eq!(health_changes(|_| idle_inputs(false)), []);
     }
 
     #[test]
     fn corruption_never_marks_a_member_as_behind() {
-        let slow = |tick| HealthInputs {
+        let slow_inputs = |tick| HealthInputs {
             reported_fault: Some(Fault::Damaged),
             committed: tick * 10,
             applied: tick,
             ..HEALTHY
         };
-        assert_eq!(health_changes(slow), [(0, Health::Unwell(Fault::Damaged))]);
+        assert_eq!(
+            health_changes(slow_inputs),
+            [(0, Health::Unwell(Fault::Damaged))]
+        );
     }
 }

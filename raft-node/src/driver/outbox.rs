@@ -36,7 +36,7 @@ impl Outbox {
     }
 
     /// Splits a Ready's messages into those that can be sent immediately, and those that must wait until the Ready is
-    /// durable. `removed` is a member whose removal is committed but not yet durable.
+    /// durable. `removed_member` is a member whose removal is committed but not yet durable.
     ///
     /// A leader sends in parallel with its own write, once its term is durable. At a follower, only promises of
     /// durability wait. raft-rs would hold back all messages of a follower, and delay every linearizable read by an
@@ -46,9 +46,9 @@ impl Outbox {
         cx: &mut Context,
         ready: &mut Ready,
         persistence: &Persistence,
-        removed: Option<u64>,
+        removed_member: Option<u64>,
     ) -> (Vec<Message>, Vec<Message>) {
-        let reveals_removal = |m: &Message| Some(m.to) == removed && m.commit > 0;
+        let reveals_removal = |m: &Message| Some(m.to) == removed_member && m.commit > 0;
         let mut immediate: Vec<Message> = cx.convert(ready.take_messages());
         let mut waiting: Vec<_> = immediate.extract_if(.., |m| reveals_removal(m)).collect();
         if !persistence.is_vote_durable() {
@@ -58,15 +58,20 @@ impl Outbox {
             immediate.retain(|m| m.kind() != Some(MessageType::Heartbeat));
             self.deferred.append(&mut immediate);
         }
-        let others = ready.take_persisted_messages();
-        let mut others: Vec<Message> = if self.sends_commit_term {
+        let persisted_messages = ready.take_persisted_messages();
+        let mut persisted_messages: Vec<Message> = if self.sends_commit_term {
             // This never wraps a message, because this crate sets no other field that etcd lacks.
-            others.into_iter().map(Message::from_raft_rs).collect()
+            persisted_messages
+                .into_iter()
+                .map(Message::from_raft_rs)
+                .collect()
         } else {
-            cx.convert(others)
+            cx.convert(persisted_messages)
         };
-        waiting.extend(others.extract_if(.., |m| promises_durability(m) || reveals_removal(m)));
-        immediate.append(&mut others);
+        waiting.extend(
+            persisted_messages.extract_if(.., |m| promises_durability(m) || reveals_removal(m)),
+        );
+        immediate.append(&mut persisted_messages);
         (immediate, waiting)
     }
 
@@ -126,8 +131,8 @@ impl Outbox {
             return;
         };
         cx.metrics.heartbeat_send_failures.increment(1);
-        let is_quiet = |logged_at| now > logged_at && now < logged_at + Duration::from_secs(10);
-        if self.late_logged_at.is_some_and(is_quiet) {
+        let is_recent = |logged_at| now > logged_at && now < logged_at + Duration::from_secs(10);
+        if self.late_logged_at.is_some_and(is_recent) {
             return;
         }
         self.late_logged_at = Some(now);
@@ -229,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshots_are_separated() {
+    fn snapshot_messages_go_to_the_apply_loop_instead_of_the_transport() {
         use MessageType as T;
         let messages = vec![message(T::Snapshot, 2, 0), message(T::Append, 3, 1)];
         let (sent, snapshots) = dispatch(messages.clone());

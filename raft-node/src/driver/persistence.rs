@@ -30,8 +30,8 @@ pub(super) struct Persistence {
     /// the state machine can restore it, so it waits for the next write or tick.
     unwritten_hard_state: Option<HardState>,
     /// The latest term and vote.
-    vote: (u64, u64),
-    /// The Ready that last changed `vote`, until that Ready is durable.
+    term_and_vote: (u64, u64),
+    /// The Ready that last changed `term_and_vote`, until that Ready is durable.
     pending_vote_ready: Option<u64>,
 }
 
@@ -46,10 +46,10 @@ struct PendingWrite {
 }
 
 impl Persistence {
-    /// `vote` is the term and vote that are on disk.
-    pub(super) fn new(vote: (u64, u64)) -> Self {
+    /// `term_and_vote` holds the values that are on disk.
+    pub(super) fn new(term_and_vote: (u64, u64)) -> Self {
         Persistence {
-            vote,
+            term_and_vote,
             ..Self::default()
         }
     }
@@ -59,8 +59,8 @@ impl Persistence {
         self.ready_number = ready.number();
         if let Some(state) = ready.hs() {
             self.unwritten_hard_state = Some(state.clone().into());
-            if self.vote != (state.term, state.vote) {
-                self.vote = (state.term, state.vote);
+            if self.term_and_vote != (state.term, state.vote) {
+                self.term_and_vote = (state.term, state.vote);
                 self.pending_vote_ready = Some(self.ready_number);
             }
         }
@@ -119,10 +119,10 @@ impl Persistence {
             self.pending_bytes -= write.bytes;
             snapshots.extend(write.snapshot);
         }
-        let durable = self.durable_ready_number();
-        cx.raw_node.on_persist_ready(durable);
+        let durable_number = self.durable_ready_number();
+        cx.raw_node.on_persist_ready(durable_number);
         self.pending_vote_ready
-            .take_if(|pending| *pending <= durable);
+            .take_if(|pending| *pending <= durable_number);
         snapshots
     }
 

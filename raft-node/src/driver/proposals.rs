@@ -52,7 +52,7 @@ impl ProposalQueue {
     }
 
     /// Removes proposals that are bound to a term other than `leader_term`, the term in which this member leads.
-    /// Returns their callers.
+    /// Returns their requesters.
     pub(super) fn reject_stale(&mut self, leader_term: Option<u64>) -> Vec<Requester> {
         let mut rejected = Vec::new();
         self.queue.retain(|(_, proposal)| {
@@ -65,13 +65,13 @@ impl ProposalQueue {
         rejected
     }
 
-    /// Removes proposals whose callers are no longer waiting.
+    /// Removes proposals whose requesters are no longer waiting.
     pub(super) fn withdraw(&mut self, is_awaited: impl Fn(u64) -> bool) {
         self.queue
             .retain(|(_, proposal)| is_awaited(proposal.requester.id));
     }
 
-    /// Removes proposals that were added before `cutoff`. Returns their callers.
+    /// Removes proposals that were added before `cutoff`. Returns their requesters.
     pub(super) fn expire(&mut self, cutoff: Duration) -> Vec<Requester> {
         let mut expired = Vec::new();
         while let Some((queued_at, proposal)) = self.queue.front()
@@ -92,18 +92,18 @@ pub(crate) struct AppendedProposals {
 
 impl AppendedProposals {
     /// Records that a proposal was appended at `index` in `term`.
-    pub(super) fn add(&mut self, index: u64, term: u64, caller: Requester) {
-        self.queue.push_back((index, term, caller));
+    pub(super) fn add(&mut self, index: u64, term: u64, requester: Requester) {
+        self.queue.push_back((index, term, requester));
     }
 
-    /// Compares with committed entries. Returns the callers whose proposals will never be applied. Proposals that a
-    /// snapshot skipped stay open.
+    /// Compares with committed entries. Returns the requesters whose proposals will never be applied. The outcome of
+    /// proposals that a snapshot skipped remains unknown.
     pub(super) fn take_superseded(&mut self, entries: &[eraftpb::Entry]) -> Vec<Requester> {
         let mut superseded = Vec::new();
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return superseded;
         };
-        while let Some(&(index, term, caller)) = self.queue.front()
+        while let Some(&(index, term, requester)) = self.queue.front()
             && index <= last.index
         {
             self.queue.pop_front();
@@ -111,7 +111,7 @@ impl AppendedProposals {
             if let Some(entry) = offset.and_then(|offset| entries.get(offset))
                 && entry.term != term
             {
-                superseded.push(caller);
+                superseded.push(requester);
             }
         }
         superseded
@@ -134,7 +134,7 @@ struct ForwardedProposal {
     /// The term of the leader that it was sent to.
     term: u64,
     is_fenced: bool,
-    caller: Requester,
+    requester: Requester,
 }
 
 impl ForwardedProposals {
@@ -144,14 +144,14 @@ impl ForwardedProposals {
         sent_at: Duration,
         term: u64,
         is_fenced: bool,
-        callers: &[Requester],
+        requesters: &[Requester],
     ) {
         self.queue
-            .extend(callers.iter().map(|&caller| ForwardedProposal {
+            .extend(requesters.iter().map(|&requester| ForwardedProposal {
                 sent_at,
                 term,
                 is_fenced,
-                caller,
+                requester,
             }));
         drop_oldest(&mut self.queue);
     }
@@ -163,12 +163,12 @@ impl ForwardedProposals {
         }
     }
 
-    /// Handles an applied entry of `term`. Returns the callers whose proposals can no longer be committed.
+    /// Handles an applied entry of `term`. Returns the requesters whose proposals can no longer be committed.
     pub(super) fn take_lost_before(&mut self, term: u64) -> Vec<Requester> {
         let mut lost = Vec::new();
         while let Some(proposal) = self.queue.pop_front_if(|proposal| proposal.term < term) {
             if proposal.is_fenced {
-                lost.push(proposal.caller);
+                lost.push(proposal.requester);
             } else {
                 self.orphaned.push_back(proposal);
             }
@@ -177,12 +177,12 @@ impl ForwardedProposals {
         lost
     }
 
-    /// Removes proposals from before `cutoff`. Returns the callers of those that were sent to a former leader.
+    /// Removes proposals from before `cutoff`. Returns the requesters of those that were sent to a former leader.
     pub(super) fn expire(&mut self, cutoff: Duration) -> Vec<Requester> {
         let is_old = |proposal: &ForwardedProposal| proposal.sent_at < cutoff;
         self.queue.drain(..self.queue.partition_point(is_old));
         let expired = self.orphaned.drain(..self.orphaned.partition_point(is_old));
-        expired.map(|proposal| proposal.caller).collect()
+        expired.map(|proposal| proposal.requester).collect()
     }
 }
 
@@ -194,13 +194,13 @@ fn drop_oldest(proposals: &mut VecDeque<ForwardedProposal>) {
 mod tests {
     use super::*;
 
-    fn caller(id: u64) -> Requester {
+    fn requester(id: u64) -> Requester {
         Requester { id, serial: 0 }
     }
 
     fn normal_proposal(id: u64, bytes: usize) -> Proposal {
         Proposal {
-            requester: caller(id),
+            requester: requester(id),
             kind: EntryType::Normal,
             data: vec![0; bytes].into(),
             term: None,
@@ -239,20 +239,20 @@ mod tests {
     #[test]
     fn fenced_proposals_fail_with_the_next_terms_first_entry() {
         let mut forwarded = ForwardedProposals::default();
-        forwarded.add(Duration::from_secs(1), 4, true, &[1, 2].map(caller));
-        forwarded.add(Duration::from_secs(2), 4, true, &[caller(3)]);
-        forwarded.add(Duration::from_secs(3), 6, true, &[caller(4)]);
+        forwarded.add(Duration::from_secs(1), 4, true, &[1, 2].map(requester));
+        forwarded.add(Duration::from_secs(2), 4, true, &[requester(3)]);
+        forwarded.add(Duration::from_secs(3), 6, true, &[requester(4)]);
         assert_eq!(forwarded.take_lost_before(4), []);
         assert_eq!(forwarded.expire(Duration::from_secs(2)), []);
-        assert_eq!(forwarded.take_lost_before(6), [caller(3)]);
-        assert_eq!(forwarded.take_lost_before(7), [caller(4)]);
+        assert_eq!(forwarded.take_lost_before(6), [requester(3)]);
+        assert_eq!(forwarded.take_lost_before(7), [requester(4)]);
     }
 
     #[test]
     fn forwarded_proposals_are_bounded() {
         let mut forwarded = ForwardedProposals::default();
         for id in 0..=FORWARDED_MAX as u64 {
-            forwarded.add(Duration::ZERO, 4, true, &[caller(id)]);
+            forwarded.add(Duration::ZERO, 4, true, &[requester(id)]);
         }
         let lost = forwarded.take_lost_before(5);
         assert_eq!((lost.len(), lost[0].id), (FORWARDED_MAX, 1));
@@ -267,7 +267,7 @@ mod tests {
         );
         queue.add(Duration::from_secs(2), vec![normal_proposal(3, 1)]);
         assert_eq!(queue.expire(Duration::from_secs(1)), []);
-        assert_eq!(queue.expire(Duration::from_secs(2)), [1, 2].map(caller));
+        assert_eq!(queue.expire(Duration::from_secs(2)), [1, 2].map(requester));
         assert_eq!(ids(&queue.take_message()), [3]);
     }
 
@@ -275,7 +275,7 @@ mod tests {
     fn another_leaders_entry_supersedes_an_appended_proposal() {
         let mut appended = AppendedProposals::default();
         for (index, id) in [(4, 40), (5, 50), (6, 60), (7, 70)] {
-            appended.add(index, 2, caller(id));
+            appended.add(index, 2, requester(id));
         }
         let committed: Vec<_> = [(5, 2), (6, 3)]
             .map(|(index, term)| eraftpb::Entry {
@@ -285,7 +285,7 @@ mod tests {
             })
             .into();
         // Entry 4 precedes the batch, 5 is committed unchanged, 6 was replaced, and 7 is still pending.
-        assert_eq!(appended.take_superseded(&committed), [caller(60)]);
+        assert_eq!(appended.take_superseded(&committed), [requester(60)]);
         assert_eq!(appended.queue.len(), 1);
     }
 }

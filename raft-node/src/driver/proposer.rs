@@ -64,9 +64,9 @@ impl Proposer {
         fail(cx, outdated, &ProposeError::TermOver);
         while !self.queue.is_empty() && !self.must_wait(cx) {
             let proposals = self.queue.take_message();
-            let callers: Vec<Requester> = proposals.iter().map(|p| p.requester).collect();
-            if let Err(error) = self.propose_now(cx, now, proposals, &callers, commits) {
-                fail(cx, callers, &error);
+            let requesters: Vec<Requester> = proposals.iter().map(|p| p.requester).collect();
+            if let Err(error) = self.propose_now(cx, now, proposals, &requesters, commits) {
+                fail(cx, requesters, &error);
             }
         }
     }
@@ -121,7 +121,7 @@ impl Proposer {
         cx: &mut Context,
         now: Duration,
         proposals: Vec<Proposal>,
-        callers: &[Requester],
+        requesters: &[Requester],
         commits: &mut CommitNotifier,
     ) -> Result<(), ProposeError> {
         if is_removed_leader(cx) {
@@ -145,13 +145,11 @@ impl Proposer {
         let term = raft.term;
         let fence = self.fence(term);
         for Proposal {
-            requester: caller,
-            data,
-            ..
+            requester, data, ..
         } in &proposals
         {
             observe(cx.id(), || Step::Proposing {
-                id: caller.id,
+                id: requester.id,
                 data,
             });
         }
@@ -169,16 +167,16 @@ impl Proposer {
             cx.raw_node.step(message)
         };
         if let Err(error) = result {
-            tracing::debug!(%error, count = callers.len(), "raft refused proposals");
+            tracing::debug!(%error, count = requesters.len(), "raft refused proposals");
             return Err(ProposeError::TooManyRequests);
         }
         if is_leader {
-            let first = cx.log().last_index() + 1 - callers.len() as u64;
-            for (index, caller) in (first..).zip(callers) {
-                self.appended.add(index, term, *caller);
+            let first_index = cx.log().last_index() + 1 - requesters.len() as u64;
+            for (index, requester) in (first_index..).zip(requesters) {
+                self.appended.add(index, term, *requester);
             }
         } else {
-            self.forwarded.add(now, term, fence.is_some(), callers);
+            self.forwarded.add(now, term, fence.is_some(), requesters);
         }
         Ok(())
     }
@@ -241,8 +239,8 @@ pub(super) fn append_as_leader(
     if !is_voter || raft.lead_transferee.is_some() {
         return Err(raft::Error::ProposalDropped);
     }
-    let first = raft.raft_log.last_index() + 1;
-    if raft.pending_conf_index + 1 == first
+    let first_index = raft.raft_log.last_index() + 1;
+    if raft.pending_conf_index + 1 == first_index
         && (entries.first())
             .is_some_and(|entry| is_conf_change(entry) && !has_request_id(&entry.data))
     {
@@ -251,7 +249,7 @@ pub(super) fn append_as_leader(
         entries.insert(0, eraftpb::Entry::default());
     }
     let pending_before = raft.pending_conf_index;
-    for (index, entry) in (first..).zip(&mut entries) {
+    for (index, entry) in (first_index..).zip(&mut entries) {
         if entry.get_entry_type() == eraftpb::EntryType::EntryNormal {
             continue;
         }
@@ -270,8 +268,10 @@ pub(super) fn append_as_leader(
     Ok(())
 }
 
-fn fail(cx: &mut Context, callers: Vec<Requester>, error: &ProposeError) {
-    let failed = callers.into_iter().map(|caller| (caller, error.clone()));
+fn fail(cx: &mut Context, requesters: Vec<Requester>, error: &ProposeError) {
+    let failed = requesters
+        .into_iter()
+        .map(|requester| (requester, error.clone()));
     cx.effects.failed_proposals.extend(failed);
 }
 

@@ -88,8 +88,10 @@ impl ReadIndex {
     pub(super) fn add(&mut self, now: Duration, origin: Origin) {
         if matches!(origin, Origin::Remote { .. }) {
             let in_flight = self.requests.iter().flat_map(|r| &r.waiting);
-            let mut pending = in_flight.chain(&self.waiting).filter(|w| w.is_remote());
-            let is_duplicate = pending.clone().any(|w| w.origin == origin);
+            let mut pending = in_flight
+                .chain(&self.waiting)
+                .filter(|read| read.is_remote());
+            let is_duplicate = pending.clone().any(|read| read.origin == origin);
             if is_duplicate || pending.nth(MAX_REMOTE_READS - 1).is_some() {
                 return;
             }
@@ -161,23 +163,23 @@ impl ReadIndex {
             .iter_mut()
             .find(|r| r.sent_at == Duration::MAX);
         self.counter += 1;
-        let number = self.counter;
+        let counter = self.counter;
         if let Some(request) = to_retry {
             request.sent_at = now;
             if request.counters.len() == CONTEXTS_MAX {
                 request.counters.remove(0);
             }
-            request.counters.push(number);
+            request.counters.push(counter);
         } else if !self.waiting.is_empty() && self.may_send_request(now) {
             self.requests.push_back(Request {
-                counters: vec![number],
+                counters: vec![counter],
                 waiting: mem::take(&mut self.waiting),
                 sent_at: now,
             });
         } else {
             return None;
         }
-        Some(self.context(number))
+        Some(self.context(counter))
     }
 
     /// A context for a request that no reader waits for.
@@ -189,25 +191,28 @@ impl ReadIndex {
     /// Returns the readers that can use the response to `context`: those of that request and of all earlier ones.
     /// Returns none for an unknown context.
     fn take_confirmed(&mut self, context: &[u8]) -> Vec<Origin> {
-        let number = self.parse_counter(context);
-        let position = number.and_then(|number| {
+        let counter = self.parse_counter(context);
+        let position = counter.and_then(|counter| {
             self.requests
                 .iter()
-                .position(|r| r.counters.contains(&number))
+                .position(|r| r.counters.contains(&counter))
         });
         let Some(position) = position else {
             return Vec::new();
         };
         let requests = self.requests.drain(..=position);
-        requests.flat_map(|r| r.waiting).map(|w| w.origin).collect()
+        requests
+            .flat_map(|r| r.waiting)
+            .map(|read| read.origin)
+            .collect()
     }
 
     /// Handles a change of leader or term. Retries outstanding requests, and drops those of other members, which retry
     /// on their own.
     pub(super) fn on_leader_change(&mut self) {
-        self.waiting.retain(|w| !w.is_remote());
+        self.waiting.retain(|read| !read.is_remote());
         for request in &mut self.requests {
-            request.waiting.retain(|w| !w.is_remote());
+            request.waiting.retain(|read| !read.is_remote());
         }
         self.requests.retain(|r| !r.waiting.is_empty());
         self.retry_all = !self.requests.is_empty();
@@ -218,16 +223,16 @@ impl ReadIndex {
     fn tick(&mut self, now: Duration) -> (Vec<u64>, usize) {
         let timeout = self.timeout;
         let mut expired = Vec::new();
-        let mut keep = |w: &PendingRead| {
-            let is_expired = now.saturating_sub(w.queued_at) >= timeout;
-            if let (true, Origin::Local(ticket)) = (is_expired, &w.origin) {
+        let mut is_live = |read: &PendingRead| {
+            let is_expired = now.saturating_sub(read.queued_at) >= timeout;
+            if let (true, Origin::Local(ticket)) = (is_expired, &read.origin) {
                 expired.push(*ticket);
             }
             !is_expired
         };
-        self.waiting.retain(&mut keep);
+        self.waiting.retain(&mut is_live);
         for request in &mut self.requests {
-            request.waiting.retain(&mut keep);
+            request.waiting.retain(&mut is_live);
         }
         self.requests.retain(|r| !r.waiting.is_empty());
         let retry_interval = self.retry_interval;
@@ -251,17 +256,17 @@ impl ReadIndex {
         count
     }
 
-    fn context(&self, number: u64) -> Vec<u8> {
-        [self.member.0, self.nonce, number]
+    fn context(&self, counter: u64) -> Vec<u8> {
+        [self.member.0, self.nonce, counter]
             .iter()
             .flat_map(|part| part.to_be_bytes())
             .collect()
     }
 
     fn parse_counter(&self, context: &[u8]) -> Option<u64> {
-        let (rest, number) = context.split_last_chunk::<8>()?;
-        let number = u64::from_be_bytes(*number);
-        (self.context(number)[..16] == *rest).then_some(number)
+        let (rest, counter) = context.split_last_chunk::<8>()?;
+        let counter = u64::from_be_bytes(*counter);
+        (self.context(counter)[..16] == *rest).then_some(counter)
     }
 }
 
@@ -290,7 +295,7 @@ mod tests {
     const RETRY: Duration = Duration::from_millis(500);
     const TIMEOUT: Duration = Duration::from_secs(7);
 
-    fn reads() -> ReadIndex {
+    fn new_read_index() -> ReadIndex {
         ReadIndex::new(MemberId(1), 77, RETRY, TIMEOUT)
     }
 
@@ -307,7 +312,7 @@ mod tests {
 
     #[test]
     fn waiting_reads_share_a_request_and_a_response_covers_earlier_requests() {
-        let mut reads = reads();
+        let mut reads = new_read_index();
         assert_eq!(reads.next_request(millis(0)), None);
         reads.add(millis(0), Origin::Local(1));
         reads.add(millis(0), remote(2, b"theirs"));
@@ -334,7 +339,7 @@ mod tests {
 
     #[test]
     fn a_retried_request_accepts_responses_to_its_old_and_new_contexts() {
-        let mut reads = reads();
+        let mut reads = new_read_index();
         reads.add(millis(0), Origin::Local(1));
         let first = reads.next_request(millis(0)).expect("one");
         assert_eq!(reads.tick(millis(400)), (vec![], 0));
@@ -349,7 +354,7 @@ mod tests {
 
     #[test]
     fn a_leader_change_retries_local_reads_immediately_and_drops_remote_ones() {
-        let mut reads = reads();
+        let mut reads = new_read_index();
         reads.add(millis(0), remote(2, b"x"));
         reads.add(millis(0), Origin::Local(1));
         let first = reads.next_request(millis(0)).expect("asked");
@@ -362,8 +367,8 @@ mod tests {
     }
 
     #[test]
-    fn reads_expire() {
-        let mut reads = reads();
+    fn pending_reads_expire_after_the_timeout() {
+        let mut reads = new_read_index();
         reads.add(millis(0), Origin::Local(1));
         reads.next_request(millis(0));
         reads.add(millis(10), Origin::Local(2));
@@ -374,7 +379,7 @@ mod tests {
 
     #[test]
     fn foreign_contexts_and_repeated_remote_reads_are_ignored() {
-        let mut reads = reads();
+        let mut reads = new_read_index();
         reads.add(millis(0), remote(2, b"x"));
         reads.add(millis(0), remote(2, b"x"));
         let context = reads.next_request(millis(0)).expect("asked");
@@ -389,7 +394,7 @@ mod tests {
 
     #[test]
     fn remote_reads_are_bounded() {
-        let mut reads = reads();
+        let mut reads = new_read_index();
         for i in 0..2 * MAX_REMOTE_READS as u64 {
             let context = Bytes::copy_from_slice(&i.to_be_bytes());
             let from = MemberId(2);

@@ -93,10 +93,10 @@ impl SnapshotSender {
     }
 
     pub(super) fn report_due_failures(&mut self, cx: &mut Context, now: Duration) {
-        let raw = &mut cx.raw_node;
+        let raw_node = &mut cx.raw_node;
         self.retries.retain(|to, retry| {
             if retry.report_at <= now && mem::take(&mut retry.is_report_pending) {
-                raw.report_snapshot(to.0, SnapshotStatus::Failure);
+                raw_node.report_snapshot(to.0, SnapshotStatus::Failure);
             }
             now < retry.report_at + BACKOFF_RESET_INTERVAL
         });

@@ -113,20 +113,20 @@ impl Snapshots {
             cx.effects.files.push(FileTask::Purge(self.last_index));
         }
         let Snapshots {
-            last_index: last,
-            requested_index: taken,
+            last_index,
+            requested_index,
             ..
         } = *self;
         let retry_delay = cx.config.election_timeout();
         let may_retry = self
             .failed_at
             .is_none_or(|failed_at| now >= failed_at + retry_delay);
-        if self.unsaved_count == 0 && taken > last && may_retry {
+        if self.unsaved_count == 0 && requested_index > last_index && may_retry {
             // The snapshot failed, or is still being written. Any snapshot will do, because one that is written in the
             // background is older than the last attempt.
-            self.force(last + 1);
+            self.force(last_index + 1);
             self.is_retry = true;
-            self.requested_index = last;
+            self.requested_index = last_index;
         }
     }
 
@@ -146,8 +146,8 @@ impl Snapshots {
     /// Asks the state machine for a snapshot if enough entries were applied since the last one.
     pub(super) fn maybe_take(&mut self, cx: &mut Context, applied: u64, membership: &Membership) {
         let Snapshots {
-            requested_index: taken,
-            forced_index: wanted,
+            requested_index,
+            forced_index,
             ..
         } = *self;
         let durable = match self.durable.load(Ordering::Acquire) {
@@ -164,13 +164,13 @@ impl Snapshots {
         } else {
             durable
         };
-        if available <= taken || self.awaiting_durability.is_some() {
+        if available <= requested_index || self.awaiting_durability.is_some() {
             return;
         }
-        let entries = applied.saturating_sub(taken);
-        let is_due = entries > cx.config.snapshot_count
-            || (wanted > taken && available >= wanted)
-            || (entries > 0 && self.applied_bytes > cx.config.snapshot_bytes);
+        let entry_count = applied.saturating_sub(requested_index);
+        let is_due = entry_count > cx.config.snapshot_count
+            || (forced_index > requested_index && available >= forced_index)
+            || (entry_count > 0 && self.applied_bytes > cx.config.snapshot_bytes);
         if is_due && self.unsaved_count < UNSAVED_MAX && !membership.is_installing_snapshot() {
             self.unsaved_count += 1;
             self.requested_index = applied;
@@ -182,9 +182,9 @@ impl Snapshots {
             tracing::info!(
                 local_member_id = %cx.id(),
                 local_member_applied_index = applied,
-                local_member_snapshot_index = taken,
+                local_member_snapshot_index = requested_index,
                 local_member_snapshot_count = cx.config.snapshot_count,
-                snapshot_forced = wanted > taken,
+                snapshot_forced = forced_index > requested_index,
                 "triggering snapshot"
             );
         }

@@ -415,7 +415,7 @@ fn a_leader_transfers_leadership_when_its_log_must_not_grow() {
 }
 
 #[test]
-fn a_follower_that_gets_only_heartbeats_finds_out_that_it_is_stuck() {
+fn a_follower_that_receives_only_heartbeats_detects_that_it_is_stuck() {
     let mut harness = Harness::new(3);
     for _ in 0..100 {
         harness.receive(message_from(2, MessageType::Heartbeat, 2));

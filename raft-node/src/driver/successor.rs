@@ -14,7 +14,7 @@ pub(super) struct Successors<'a> {
     pub flows: &'a Flows,
     pub voters: &'a [u64],
     /// The target of a transfer that has failed in this term.
-    pub failed: Option<u64>,
+    pub failed_target: Option<u64>,
 }
 
 impl Successors<'_> {
@@ -23,7 +23,7 @@ impl Successors<'_> {
     pub(super) fn best(&self, eligible: impl Fn(u64, u64) -> bool) -> Option<u64> {
         let rank = |&(id, matched): &(u64, u64)| {
             let missing = self.cx.log().committed.saturating_sub(matched);
-            let is_suspect = self.flows.is_quiet(self.cx, id) || self.failed == Some(id);
+            let is_suspect = self.flows.is_quiet(self.cx, id) || self.failed_target == Some(id);
             (
                 missing,
                 is_suspect,

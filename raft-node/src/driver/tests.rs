@@ -1,4 +1,4 @@
-//! One behaviour of the driver per test.
+//! Unit tests for the driver. Each test checks one behaviour.
 
 use bytes::Bytes;
 use testkit::raftpb;
@@ -24,9 +24,9 @@ fn a_leader_sends_one_append_per_batch_in_parallel_with_its_write() {
     harness.driver.propose(harness.now, vec![proposal(3)]);
     harness.run_until_idle();
     let appends = harness.take_sent(MessageType::Append);
-    let shape: Vec<_> = appends.iter().map(|m| (m.to, m.entries.len())).collect();
-    assert_eq!(shape.len(), 2, "one per follower: {shape:?}");
-    assert!(shape.iter().all(|(_, entries)| *entries == 3));
+    let append_sizes: Vec<_> = appends.iter().map(|m| (m.to, m.entries.len())).collect();
+    assert_eq!(append_sizes.len(), 2, "one per follower: {append_sizes:?}");
+    assert!(append_sizes.iter().all(|(_, entries)| *entries == 3));
     assert_eq!(harness.jobs.len(), 1, "and nothing is durable yet");
     assert!(harness.jobs[0].sync && harness.jobs[0].messages.is_empty());
 }
@@ -136,7 +136,7 @@ fn a_read_index_response_echoes_the_request_context() {
 }
 
 #[test]
-fn a_commit_index_waits_for_the_next_write_or_tick() {
+fn the_commit_index_is_persisted_with_the_next_write_or_tick() {
     let mut harness = Harness::new(3).become_leader();
     harness.tick();
     harness.persist();
@@ -180,7 +180,7 @@ fn a_leader_with_a_stalled_disk_sends_heartbeats_and_transfers_leadership() {
     assert_eq!(successors[0].to, 3, "its log is complete");
     harness.propose(2);
     assert!(
-        harness.failed.is_empty(),
+        harness.failed_proposals.is_empty(),
         "waits until the new leader is known"
     );
 }
@@ -254,14 +254,16 @@ fn the_first_election_can_be_advanced_but_not_forced() {
 
 #[test]
 fn a_proposal_bound_to_a_term_is_never_appended_in_another() {
-    let bound = |id, term| Proposal {
+    let bound_proposal = |id, term| Proposal {
         term: Some(term),
         ..proposal(id)
     };
     let mut harness = Harness::new(3);
     harness.receive(append(2, 1, 1, 1));
     harness.persist();
-    harness.driver.propose(harness.now, vec![bound(1, 2)]);
+    harness
+        .driver
+        .propose(harness.now, vec![bound_proposal(1, 2)]);
     harness.run_until_idle();
     assert!(
         harness.take_sent(MessageType::Propose).is_empty(),
@@ -270,12 +272,16 @@ fn a_proposal_bound_to_a_term_is_never_appended_in_another() {
 
     let mut harness = harness.become_leader();
     let term = harness.driver.status().term;
-    let proposals = vec![bound(2, term - 1), bound(3, term), proposal(4)];
+    let proposals = vec![
+        bound_proposal(2, term - 1),
+        bound_proposal(3, term),
+        proposal(4),
+    ];
     harness.driver.propose(harness.now, proposals);
     harness.run_until_idle();
     assert_eq!(harness.jobs[0].entries.len(), 2);
     let stale_term = |id| (id, ProposeError::TermOver);
-    assert_eq!(harness.failed, [stale_term(1), stale_term(2)]);
+    assert_eq!(harness.failed_proposals, [stale_term(1), stale_term(2)]);
 }
 
 #[test]
@@ -285,25 +291,25 @@ fn leadership_is_announced_after_all_earlier_entries() {
     harness.receive(append(2, 1, 1, 1));
     harness.persist();
     let mut harness = harness.elect();
-    let announced = |harness: &Harness| -> Vec<String> {
-        let task = |task: &ApplyTask| match task {
+    let describe_tasks = |harness: &Harness| -> Vec<String> {
+        let describe = |describe: &ApplyTask| match describe {
             ApplyTask::Entries { entries, .. } => format!("{} entries", entries.len()),
             ApplyTask::Leadership { is_leader, term } => format!("leads {is_leader} {term}"),
             _ => "other".into(),
         };
-        harness.tasks.iter().map(task).collect()
+        harness.tasks.iter().map(describe).collect()
     };
     assert_eq!(
-        announced(&harness),
+        describe_tasks(&harness),
         [""; 0],
         "elected, and nothing is committed"
     );
     harness.persist();
     harness.acknowledge(2, 3);
-    assert_eq!(announced(&harness), ["2 entries", "leads true 3"]);
+    assert_eq!(describe_tasks(&harness), ["2 entries", "leads true 3"]);
     harness.tasks.clear();
     harness.receive(message_from(2, MessageType::Heartbeat, 4));
-    assert_eq!(announced(&harness), ["leads false 4"]);
+    assert_eq!(describe_tasks(&harness), ["leads false 4"]);
 }
 
 fn snapshot_at(harness: &Harness, index: u64) -> Box<Snapshot> {

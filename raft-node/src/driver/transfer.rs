@@ -69,7 +69,7 @@ enum State {
         to: u64,
         term: u64,
         awaited: Vec<u64>,
-        until: usize,
+        deadline: usize,
     },
     /// Raft drops proposals, because it is transferring leadership or the election is in progress.
     Transferring,
@@ -103,13 +103,13 @@ impl Transfer {
             // The previous target may still campaign, so entries that were appended now could be lost.
             return cx.raw_node.transfer_leader(to);
         }
-        let wait = ANNOUNCE_HEARTBEATS * cx.config.heartbeat_ticks;
-        let until = self.ticks + wait.min(cx.config.election_ticks / 2);
+        let wait_ticks = ANNOUNCE_HEARTBEATS * cx.config.heartbeat_ticks;
+        let deadline = self.ticks + wait_ticks.min(cx.config.election_ticks / 2);
         self.state = State::Announcing {
             to,
             term,
             awaited,
-            until,
+            deadline,
         };
     }
 
@@ -132,7 +132,7 @@ impl Transfer {
     }
 
     /// Records a follower's response to the announcement.
-    pub(super) fn acknowledged(&mut self, cx: &Context, response: &Message) {
+    pub(super) fn on_acknowledged(&mut self, cx: &Context, response: &Message) {
         if cx.raw_node.raft.prs().get(response.from).is_none() {
             return;
         }
@@ -173,7 +173,10 @@ impl Transfer {
                 self.state = State::Idle
             }
             State::Announcing {
-                to, awaited, until, ..
+                to,
+                awaited,
+                deadline: until,
+                ..
             } if self.ticks >= *until || awaited.iter().all(|id| flows.is_quiet(cx, *id)) => {
                 // If the successor loses contact with the other members, it has no other way to learn the commit index.
                 commits.announce(cx);

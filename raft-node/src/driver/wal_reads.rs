@@ -21,7 +21,7 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What to send to a follower whose next entry is no longer in memory.
-pub(super) enum Fetched {
+pub(super) enum FetchResult {
     Entries(Chunk),
     /// Nothing yet, because a read is in progress.
     Pending,
@@ -37,7 +37,7 @@ struct Slot {
     started_at: Duration,
     position: u64,
     /// The last read, or `None` while it is in progress.
-    finished: Option<Box<WalRead>>,
+    finished_read: Option<Box<WalRead>>,
     is_logged: bool,
 }
 
@@ -50,7 +50,7 @@ impl WalReads {
         to: MemberId,
         start: Start,
         total_bytes_max: u64,
-    ) -> Fetched {
+    ) -> FetchResult {
         let query = Query {
             start,
             anchor: cx.raw_node.store().base(),
@@ -61,7 +61,7 @@ impl WalReads {
         let slot = self.by_id.entry(to).or_insert_with(|| Slot {
             started_at: now,
             position: 0,
-            finished: Some(Box::new(WalRead {
+            finished_read: Some(Box::new(WalRead {
                 to,
                 reader: Reader::new(cx.config.append_bytes_max),
                 query: query.clone(),
@@ -69,12 +69,12 @@ impl WalReads {
             })),
             is_logged: false,
         });
-        let Some(read) = &mut slot.finished else {
+        let Some(read) = &mut slot.finished_read else {
             let is_overdue = now >= slot.started_at + TIMEOUT;
             return if is_overdue {
-                Fetched::Snapshot
+                FetchResult::Snapshot
             } else {
-                Fetched::Pending
+                FetchResult::Pending
             };
         };
         let is_current = read.query.start == query.start;
@@ -85,8 +85,8 @@ impl WalReads {
                 slot.started_at = now;
                 cx.effects
                     .files
-                    .extend(slot.finished.take().map(FileTask::ReadWal));
-                Fetched::Pending
+                    .extend(slot.finished_read.take().map(FileTask::ReadWal));
+                FetchResult::Pending
             }
             Some(Ok(chunk)) => {
                 if !slot.is_logged {
@@ -99,7 +99,7 @@ impl WalReads {
                 cx.metrics
                     .wal_entries_read
                     .increment(chunk.entries.len() as u64);
-                Fetched::Entries(chunk)
+                FetchResult::Entries(chunk)
             }
             Some(Err(reason)) => {
                 self.by_id.remove(&to);
@@ -117,25 +117,28 @@ impl WalReads {
                         local_member_id = %cx.id(), remote_peer_id = %to, %reason, "a lagging follower needs a snapshot"
                     );
                 }
-                Fetched::Snapshot
+                FetchResult::Snapshot
             }
         }
     }
 
-    pub(super) fn finished(&mut self, read: Box<WalRead>) {
+    pub(super) fn on_finished(&mut self, read: Box<WalRead>) {
         if let Some(slot) = self.by_id.get_mut(&read.to) {
-            slot.finished = Some(read);
+            slot.finished_read = Some(read);
         }
     }
 
     /// Returns the indexes after which entries are being read.
     pub(super) fn positions(&self) -> impl Iterator<Item = u64> {
-        let pending = self.by_id.values().filter(|slot| slot.finished.is_none());
+        let pending = self
+            .by_id
+            .values()
+            .filter(|slot| slot.finished_read.is_none());
         pending.map(|slot| slot.position)
     }
 
     pub(super) fn tick(&mut self, now: Duration) {
         self.by_id
-            .retain(|_, slot| slot.finished.is_none() || now < slot.started_at + TIMEOUT);
+            .retain(|_, slot| slot.finished_read.is_none() || now < slot.started_at + TIMEOUT);
     }
 }

@@ -37,9 +37,10 @@ pub(super) fn find(
 /// read from a file. Records written by etcd 3.4 are skipped, because they do not include the configuration and are
 /// unusable without their `.snap` file.
 fn newest_record(recorded: &[WalSnapshot], from_file: &Option<Snapshot>) -> Option<Snapshot> {
-    let after = from_file.as_ref().map_or(0, Snapshot::index);
-    let usable = |record: &&WalSnapshot| record.index > after && record.conf_state.is_some();
-    let newest = recorded.iter().filter(usable).max_by_key(|r| r.index)?;
+    let file_index = from_file.as_ref().map_or(0, Snapshot::index);
+    let is_usable =
+        |record: &&WalSnapshot| record.index > file_index && record.conf_state.is_some();
+    let newest = recorded.iter().filter(is_usable).max_by_key(|r| r.index)?;
     Some(Snapshot {
         data: Bytes::new(),
         metadata: Some(SnapshotMetadata {

@@ -1,4 +1,4 @@
-//! Opening a log that is in use, or whose bootstrap was interrupted.
+//! Tests for opening a log that is in use, or whose bootstrap was interrupted.
 
 use std::path::Path;
 
@@ -70,10 +70,10 @@ fn an_interrupted_bootstrap_can_be_repeated() {
         node_id: MemberId(1),
         cluster_id: ClusterId(2),
     };
-    // Together longer than a sector, so that any part of them may survive.
+    // Together, the entries are longer than a sector, so any part of them may survive a crash.
     let members = [1, 2, 3].map(|id| (MemberId(id), Bytes::from(vec![b'x'; 300])));
-    let mut torn = 0;
-    let mut intact = 0;
+    let mut torn_count = 0;
+    let mut intact_count = 0;
     for seed in 0..400 {
         let disk = FaultDisk::new(seed);
         disk.create_dir(Path::new("member/snap")).expect("create");
@@ -90,18 +90,21 @@ fn an_interrupted_bootstrap_can_be_repeated() {
         let disk = disk.crash();
         let mut storage = DurableLog::open(&options(&disk)).expect("open");
         if storage.is_empty() {
-            torn += u32::from(!storage.contents.entries.is_empty());
+            torn_count += u32::from(!storage.contents.entries.is_empty());
             storage.bootstrap(&members).expect("bootstrap");
             drop(storage);
             storage = DurableLog::open(&options(&disk)).expect("open");
         } else {
-            intact += 1;
+            intact_count += 1;
         }
         let (entries, hard_state) = bootstrap_entries(&members);
         assert_eq!(storage.contents.entries, entries);
         assert_eq!(storage.contents.hard_state, hard_state);
     }
-    assert!(torn > 50 && intact > 5, "{torn} torn, {intact} whole");
+    assert!(
+        torn_count > 50 && intact_count > 5,
+        "{torn_count} torn, {intact_count} whole"
+    );
 }
 
 #[test]
@@ -163,17 +166,17 @@ fn corruption_prevents_startup_only_in_a_segment_that_recovery_needs() {
     let mut names = disk.list(dir).expect("list");
     names.sort();
     let first_index = |name: &str| u64::from_str_radix(&name[17..33], 16).expect("a segment");
-    let needed = names.iter().rposition(|name| first_index(name) <= 12);
-    let needed = needed
+    let first_needed = names.iter().rposition(|name| first_index(name) <= 12);
+    let first_needed = first_needed
         .filter(|position| *position > 1)
         .expect("several older segments");
-    for (position, name) in names[..=needed].iter().enumerate() {
+    for (position, name) in names[..=first_needed].iter().enumerate() {
         disk.set_content(&dir.join(name), &[7; 64]).expect("damage");
         let opened = DurableLog::open(&options(&disk));
         let indexes = opened.map(|log| (log.snapshot().map(Snapshot::index), log.last_index()));
         assert_eq!(
             indexes.ok(),
-            (position < needed).then_some((Some(12), 20)),
+            (position < first_needed).then_some((Some(12), 20)),
             "{name}"
         );
     }

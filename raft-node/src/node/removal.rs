@@ -21,7 +21,7 @@ impl<R: Send + 'static> Node<R> {
     /// removal, before stopping the node.
     #[doc(hidden)]
     pub async fn finish_removal(&self) {
-        self.event(Event::Removed);
+        self.send_event(Event::Removed);
         let shared = &self.inner.shared;
         let is_applied = || (shared.is_removed)(shared.id);
         let until_applied = async {
@@ -32,7 +32,7 @@ impl<R: Send + 'static> Node<R> {
                 }
             }
         };
-        // A member that was down or cut off during its removal never receives the entry.
+        // A member that was down or partitioned during its removal never receives the entry.
         if self.status().leader.is_some() {
             let _ = timeout(COMMIT_TIMEOUT, until_applied).await;
         }

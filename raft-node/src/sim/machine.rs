@@ -18,14 +18,14 @@ use transport_core::{
 use super::received_snapshots::{ReceivedSnapshots, State};
 use crate::{ConfChangeVerdict, SnapshotError, StateMachine, Transport};
 
-/// The part of a state machine that survives a crash, and switches for the simulation.
+/// The part of a state machine that survives a crash, and the flags that the simulation sets.
 #[derive(Clone, Default)]
 pub(crate) struct MachineDisk {
     pub state: Arc<Mutex<State>>,
     pub durable: Arc<AtomicU64>,
     pub received: ReceivedSnapshots,
     /// Whether to flush after the next batch.
-    pub flush: Arc<AtomicBool>,
+    pub should_flush: Arc<AtomicBool>,
     /// Whether to install snapshots without a body.
     pub accepts_any_snapshot: bool,
     /// Members removed so far.
@@ -40,7 +40,7 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// Opens the state that the last crash left.
+    /// Opens the state that survived the last crash.
     pub(crate) fn open(disk: MachineDisk) -> Self {
         let state = disk.state.lock().clone();
         disk.durable.store(state.applied.0, Ordering::SeqCst);
@@ -70,9 +70,11 @@ impl Machine {
         if id == 0 || removed.contains(&id) {
             return false;
         }
-        let promote = &change.context[..] == b"promote";
+        let is_promotion = &change.context[..] == b"promote";
         match change.kind() {
-            Some(ConfChangeType::AddNode) if promote => learners.remove(&id) && voters.insert(id),
+            Some(ConfChangeType::AddNode) if is_promotion => {
+                learners.remove(&id) && voters.insert(id)
+            }
             Some(ConfChangeType::AddNode) => !learners.contains(&id) && voters.insert(id),
             Some(ConfChangeType::AddLearnerNode) => {
                 !voters.contains(&id) && learners.is_empty() && learners.insert(id)
@@ -148,7 +150,7 @@ impl StateMachine for Machine {
             self.pending_conf_change, None,
             "a batch ends after the answer of raft"
         );
-        if self.disk.flush.swap(false, Ordering::SeqCst) {
+        if self.disk.should_flush.swap(false, Ordering::SeqCst) {
             self.flush();
         }
     }
@@ -159,8 +161,8 @@ impl StateMachine for Machine {
 
     fn durable_snapshot(&mut self) -> Result<Option<Snapshot>, SnapshotError> {
         let durable = self.disk.state.lock();
-        let usable = durable.applied.0 > 0 && durable.conf_state.is_some();
-        Ok(usable.then(|| snapshot(&durable)))
+        let is_usable = durable.applied.0 > 0 && durable.conf_state.is_some();
+        Ok(is_usable.then(|| snapshot(&durable)))
     }
 
     fn install(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {

@@ -1,4 +1,4 @@
-//! The process of one member: the loops of its node, and the clients that wait for it.
+//! A simulated member process: its node's loops, and its pending client requests.
 
 use std::{
     pin::Pin,
@@ -72,8 +72,8 @@ impl Process {
         outbox: Arc<Outbox>,
         now: Duration,
     ) -> Self {
-        let assembled = assemble(config, storage, machine, outbox.clone(), now);
-        let loops = assembled.expect("a crash never makes a log unusable");
+        let result = assemble(config, storage, machine, outbox.clone(), now);
+        let loops = result.expect("a crash never makes a log unusable");
         Process {
             node: Node::new(loops.raft.shared().clone()),
             outbox,
@@ -94,7 +94,7 @@ impl Process {
         self.loops.raft.driver().status()
     }
 
-    /// Locks the state machine.
+    /// Returns the state machine's state.
     pub(super) fn state(&self) -> &State {
         &self.loops.apply.machine().state
     }
@@ -143,13 +143,13 @@ impl Process {
     }
 
     /// Returns whether the apply loop's next task is to install a snapshot.
-    pub(super) fn installs_next(&self) -> bool {
+    pub(super) fn has_pending_install(&self) -> bool {
         self.loops.apply.has_pending_install()
     }
 
     pub(super) fn apply(&mut self) {
-        let applied = self.loops.apply.run_once();
-        applied.expect("committed entries are valid");
+        let result = self.loops.apply.run_once();
+        result.expect("committed entries are valid");
     }
 
     pub(super) fn propose(&mut self, id: u64, future: RequestFuture<ProposeError>) {

@@ -1,6 +1,6 @@
 //! The replicated state, and the bodies of received snapshots.
 //!
-//! Each body has a file, as in production, so that the code of the node decides which ones are deleted.
+//! Each body has a file, as in production, so that the node's own code decides which ones are deleted.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -48,15 +48,17 @@ impl ReceivedSnapshots {
     /// Adds a body that has arrived.
     pub(crate) fn add(&self, body: State) {
         let disk = self.disk.0.lock();
-        let written = disk.set_content(&path(body.applied.0), b"body");
-        assert!(written.is_ok());
+        let result = disk.set_content(&path(body.applied.0), b"body");
+        assert!(result.is_ok());
         self.bodies.lock().insert(body.applied.0, body);
     }
 
     /// Deletes the bodies that an earlier process has received, except the one that the log starts from. The server does
     /// the same when it starts.
-    pub(crate) fn retain_only(&self, needed: Option<u64>) {
-        self.bodies.lock().retain(|index, _| Some(*index) == needed);
+    pub(crate) fn retain_only(&self, needed_index: Option<u64>) {
+        self.bodies
+            .lock()
+            .retain(|index, _| Some(*index) == needed_index);
     }
 
     /// Removes the body at `index` to install it; `None` if its file was deleted.

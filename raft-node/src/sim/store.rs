@@ -1,4 +1,4 @@
-//! The disk of a member. It survives the process.
+//! A member's simulated disk, which outlives its process.
 
 use std::{collections::BTreeMap, io::ErrorKind, path::Path, sync::Arc};
 
@@ -36,7 +36,8 @@ impl LogDisk {
         LogDisk(Arc::new(Mutex::new(disk)))
     }
 
-    /// Opens or creates the log in a new process. If it is empty, it is bootstrapped with the `initial_members` members, if any.
+    /// Opens or creates the log in a new process. An empty log is bootstrapped with `initial_members`, if there are
+    /// any.
     pub(crate) fn open(&self, id: u64, initial_members: &[(MemberId, Bytes)]) -> DurableLog {
         let metadata = Metadata {
             node_id: MemberId(id),
@@ -93,7 +94,7 @@ impl LogDisk {
         self.0.lock().set_capacity(is_full.then_some(0));
     }
 
-    /// The process was killed. Everything that it has written is still there, but may not be durable.
+    /// Simulates killing the process. Everything that it has written is still there, but may not be durable.
     pub(crate) fn kill(&self) {
         let mut disk = self.0.lock();
         *disk = disk.kill();

@@ -1,4 +1,4 @@
-//! The simulated cluster: its members, its clock, and what must hold at the end.
+//! The simulated cluster: its members, its clock, and the checks on its final state.
 
 mod audit;
 mod crash_points;
@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{NodeConfig, Role, log::ENTRY_BYTES};
 
-/// Factor for the number of seeds, for long runs.
+/// Returns the multiplier for the number of seeds, which long runs increase.
 pub(crate) fn seeds_factor() -> u64 {
     let factor = std::env::var("SIMULATION_SEEDS_FACTOR").ok();
     factor.and_then(|factor| factor.parse().ok()).unwrap_or(1)
@@ -49,11 +49,11 @@ struct Scenario {
     stop: u32,
     partition: u32,
     stall: u32,
-    /// How often the disk of a member gets full or has space again.
+    /// How often a member's disk fills up or has free space again.
     disk_full: u32,
     /// The maximum time to install a snapshot.
     install_ms_max: u64,
-    /// How long the cluster may have no leader although a majority runs; 0 disables the check.
+    /// How long the cluster may be without a leader while a majority is running; 0 disables the check.
     leaderless_ms_max: u64,
     conf_change: u32,
     /// Leadership transfers.
@@ -100,7 +100,7 @@ struct Member {
     process: Option<Process>,
     /// The last applied index at the last graceful stop.
     applied_at_stop: u64,
-    boots: u64,
+    boot_count: u64,
     /// Whether its state machine makes applied entries durable. If not, a restart depends entirely on the log.
     flushes: bool,
     /// Whether it has left the cluster permanently.
@@ -142,7 +142,7 @@ struct World {
     entries: BTreeMap<(u64, u64), Bytes>,
     acknowledged: BTreeMap<u64, u64>,
     failed: BTreeSet<u64>,
-    lost_with_leader: usize,
+    leader_lost_count: usize,
     completed_reads: usize,
     snapshots_sent: usize,
     failed_writes: usize,
@@ -183,7 +183,7 @@ impl World {
             entries: BTreeMap::new(),
             acknowledged: BTreeMap::new(),
             failed: BTreeSet::new(),
-            lost_with_leader: 0,
+            leader_lost_count: 0,
             completed_reads: 0,
             snapshots_sent: 0,
             failed_writes: 0,
@@ -228,7 +228,7 @@ impl World {
             disk,
             process: None,
             applied_at_stop: 0,
-            boots: 0,
+            boot_count: 0,
             flushes: true,
             has_left: false,
         };
@@ -247,7 +247,7 @@ impl World {
         let Some(member) = self.members.get_mut(&id) else {
             return;
         };
-        member.boots += 1;
+        member.boot_count += 1;
         let config = NodeConfig {
             tick: 10 * MS,
             snapshot_count: self.scenario.snapshot_count,
@@ -258,7 +258,7 @@ impl World {
             disk_stall_max: 300 * MS,
             request_timeout: 2_000 * MS,
             read_retry: 50 * MS,
-            seed: Some(seed ^ (id << 32) ^ (member.boots << 48)),
+            seed: Some(seed ^ (id << 32) ^ (member.boot_count << 48)),
             ..NodeConfig::new(MemberId(id), ClusterId(1))
         };
         let machine = Machine::open(member.machine.clone());
@@ -309,7 +309,7 @@ impl World {
             .map(|status| status.id.0)
     }
 
-    /// Kills the process, or cuts the power. A part of its writes in progress may still reach the disk.
+    /// Kills the process, or simulates a power loss. Some of its in-progress writes may still reach the disk.
     fn crash(&mut self, id: u64) {
         let Some(member) = self.members.get_mut(&id) else {
             return;
@@ -348,16 +348,16 @@ impl World {
         self.rng.random_range(0..1000) < per_mille
     }
 
-    fn alive(&self) -> Vec<u64> {
-        let alive = self.members.iter().filter(|(_, m)| m.process.is_some());
-        alive.map(|(id, _)| *id).collect()
+    fn running_members(&self) -> Vec<u64> {
+        let running = self.members.iter().filter(|(_, m)| m.process.is_some());
+        running.map(|(id, _)| *id).collect()
     }
 
     /// Simulates one millisecond.
     fn step(&mut self) {
         self.now += MS;
         self.deliver();
-        for id in self.alive() {
+        for id in self.running_members() {
             self.write(id);
             self.apply(id);
             self.run_raft(id);
@@ -387,10 +387,10 @@ impl World {
             return;
         }
         let since = *self.leaderless_since.get_or_insert(self.now);
-        let waited = (self.now - since).as_millis() as u64;
+        let waited_ms = (self.now - since).as_millis() as u64;
         assert!(
-            waited <= self.scenario.leaderless_ms_max,
-            "no leader for {waited} ms: {}",
+            waited_ms <= self.scenario.leaderless_ms_max,
+            "no leader for {waited_ms} ms: {}",
             self.describe()
         );
     }
@@ -442,11 +442,15 @@ impl World {
         let Some(leader) = leader else { return false };
         let state = leader.state().clone();
         let mut members = state.voters.iter().chain(&state.learners);
-        let idle = self.deliveries.iter().all(|p| p.message.entries.is_empty());
-        idle && members.all(|id| {
-            let member = self.members.get(id).and_then(|m| m.process.as_ref());
-            member.is_some_and(|p| *p.state() == state)
-        })
+        let is_idle = self
+            .deliveries
+            .iter()
+            .all(|delivery| delivery.message.entries.is_empty());
+        is_idle
+            && members.all(|id| {
+                let member = self.members.get(id).and_then(|m| m.process.as_ref());
+                member.is_some_and(|p| *p.state() == state)
+            })
     }
 
     fn describe(&self) -> String {

@@ -50,14 +50,14 @@ impl Network {
     }
 
     /// Cuts all links of a member, or restores them.
-    pub(crate) fn isolate(&self, id: u64, cut: bool) {
-        let mut cuts = lock(&self.cut_links);
+    pub(crate) fn isolate(&self, id: u64, is_isolated: bool) {
+        let mut cut_links = lock(&self.cut_links);
         for other in (1..=9).filter(|other| *other != id) {
             let pair = (id.min(other), id.max(other));
-            if cut {
-                cuts.insert(pair);
+            if is_isolated {
+                cut_links.insert(pair);
             } else {
-                cuts.remove(&pair);
+                cut_links.remove(&pair);
             }
         }
     }
@@ -81,12 +81,12 @@ impl Transport<State> for TestTransport {
 
     fn send_snapshot(&self, message: Message, image: State) {
         let to = MemberId(message.to);
-        let arrived = self.network.target(&message).is_some_and(|(node, disk)| {
+        let is_delivered = self.network.target(&message).is_some_and(|(node, disk)| {
             lock(&disk.bodies).insert(image.applied.0, image);
             node.try_step(message).is_ok()
         });
         if let Some(local_node) = self.local_node.get() {
-            local_node.report_snapshot(to, arrived);
+            local_node.report_snapshot(to, is_delivered);
         }
     }
 
@@ -113,12 +113,12 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// A new cluster of `members` members, on real files.
+    /// Creates a cluster of `members` members that use real files.
     pub(crate) fn new(members: u64) -> Self {
-        Cluster::with(members, 1_000_000, &|_| Arc::new(raft_node::disk::RealDisk))
+        Cluster::with_disks(members, 1_000_000, &|_| Arc::new(raft_node::disk::RealDisk))
     }
 
-    pub(crate) fn with(
+    pub(crate) fn with_disks(
         members: u64,
         snapshot_count: u64,
         disk: &dyn Fn(u64) -> Arc<dyn Disk>,
@@ -143,8 +143,8 @@ impl Cluster {
                 storage.bootstrap(&initial_members).expect("an empty log");
             }
             let machine = MachineDisk::default();
-            let started = cluster.start_node(id, storage.expect("a new log"), machine);
-            started.expect("it starts");
+            let result = cluster.start_node(id, storage.expect("a new log"), machine);
+            result.expect("it starts");
         }
         cluster
     }
@@ -179,13 +179,13 @@ impl Cluster {
             ..NodeConfig::new(MemberId(id), CLUSTER)
         };
         let published = Arc::new(Mutex::new(State::default()));
-        let link = Arc::new(TestTransport {
+        let transport = Arc::new(TestTransport {
             network: self.network.clone(),
             local_node: OnceLock::new(),
         });
         let state_machine = Machine::open(machine.clone(), published.clone());
-        let node = Node::start(config, storage, state_machine, link.clone())?;
-        assert!(link.local_node.set(node.clone()).is_ok());
+        let node = Node::start(config, storage, state_machine, transport.clone())?;
+        assert!(transport.local_node.set(node.clone()).is_ok());
         lock(&self.network.nodes).insert(id, (node.clone(), machine.clone()));
         let dir = self.dir.path().join(id.to_string());
         let member = Member {
@@ -217,7 +217,7 @@ impl Cluster {
         self.start_node(member.id, storage, member.machine)
     }
 
-    /// Restarts a stopped member as the only one of its cluster.
+    /// Restarts a stopped member as the only member of its cluster.
     pub(crate) fn force_new_cluster(&mut self, member: Member) -> Result<(), StartError> {
         let disk: Arc<dyn Disk> = Arc::new(raft_node::disk::RealDisk);
         let mut storage = DurableLog::open(&options(disk, &member.dir))?;
@@ -263,7 +263,7 @@ impl Cluster {
     pub(crate) async fn propose_conf_change(
         &self,
         kind: i32,
-        node: u64,
+        node_id: u64,
         context: &'static [u8],
     ) -> u64 {
         loop {
@@ -271,7 +271,7 @@ impl Cluster {
             let change = ConfChange {
                 id: self.next_request_id(),
                 change_type: kind,
-                node_id: node,
+                node_id,
                 context: Bytes::from_static(context),
             };
             match self.node(leader).propose_conf_change(change).await {
@@ -314,10 +314,10 @@ impl Cluster {
     }
 }
 
-pub(crate) async fn put(node: &Node<u64>, request: u64) -> Result<u64, ProposeError> {
-    let mut data = request.to_be_bytes().to_vec();
+pub(crate) async fn put(node: &Node<u64>, request_id: u64) -> Result<u64, ProposeError> {
+    let mut data = request_id.to_be_bytes().to_vec();
     data.resize(256, 7);
-    node.propose(request, data.into()).await
+    node.propose(request_id, data.into()).await
 }
 
 pub(crate) fn metadata(id: u64) -> Metadata {

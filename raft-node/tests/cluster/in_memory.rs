@@ -77,16 +77,16 @@ impl Transport<()> for NullTransport {
 fn start(disk: &FaultDisk) -> Node<u64> {
     let mut options = DurableLogOptions::new(Arc::new(disk.clone()), "/data/wal", "/data/snap");
     options.segment_bytes = 64 << 10;
-    let owner = metadata(1);
-    let mut log = DurableLog::open_or_create(&options, owner).unwrap();
+    let log_metadata = metadata(1);
+    let mut log = DurableLog::open_or_create(&options, log_metadata).unwrap();
     if log.is_empty() {
-        log.bootstrap(&[(owner.node_id, Default::default())])
+        log.bootstrap(&[(log_metadata.node_id, Default::default())])
             .unwrap();
     }
     let config = NodeConfig {
         snapshot_count: 10,
         disk_stall_max: Duration::from_secs(60),
-        ..NodeConfig::new(owner.node_id, owner.cluster_id)
+        ..NodeConfig::new(log_metadata.node_id, log_metadata.cluster_id)
     };
     Node::start(config, log, Counter::default(), Arc::new(NullTransport)).unwrap()
 }
@@ -95,8 +95,8 @@ fn start(disk: &FaultDisk) -> Node<u64> {
 async fn an_in_memory_state_machine_is_snapshotted_and_restarts_from_the_snapshot() {
     let disk = FaultDisk::new(1);
     let node = start(&disk);
-    for request in 1..=25 {
-        assert_eq!(put(&node, request).await, Ok(request));
+    for request_id in 1..=25 {
+        assert_eq!(put(&node, request_id).await, Ok(request_id));
     }
     until("a snapshot", || node.status().snapshot_index > 10).await;
     let disk = disk.crash();

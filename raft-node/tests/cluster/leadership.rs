@@ -10,21 +10,25 @@ use crate::harness::{self, Cluster, put, until};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_continues_without_its_leader_which_then_rejoins() {
     let mut cluster = Cluster::new(3);
-    let mut last = 0;
+    let mut last_index = 0;
     for _ in 0..5 {
         let leader = cluster.leader().await;
-        let other = leader % 3 + 1;
+        let follower_id = leader % 3 + 1;
         let stopped = cluster.stop(leader).await;
-        let index = cluster.put_with_retry(other).await;
-        let read = cluster.node(other).read_index().await.expect("an index");
-        assert!(last < index && index <= read);
+        let index = cluster.put_with_retry(follower_id).await;
+        let read_index = cluster
+            .node(follower_id)
+            .read_index()
+            .await
+            .expect("an index");
+        assert!(last_index < index && index <= read_index);
         cluster
             .restart(stopped, Arc::new(RealDisk))
             .expect("it starts again");
-        last = cluster.put_with_retry(leader).await;
+        last_index = cluster.put_with_retry(leader).await;
     }
     let state = cluster.converged_state().await;
-    assert!(state.applied.0 >= last && state.requests.len() >= 10);
+    assert!(state.applied.0 >= last_index && state.requests.len() >= 10);
     cluster.stop_all().await;
 }
 
@@ -60,27 +64,27 @@ async fn leadership_is_transferred_on_request() {
 async fn an_isolated_leader_steps_down_and_its_proposals_are_superseded() {
     let mut cluster = Cluster::new(3);
     let leader = cluster.leader().await;
-    let other = leader % 3 + 1;
-    cluster.put(other).await.expect("a result");
+    let follower_id = leader % 3 + 1;
+    cluster.put(follower_id).await.expect("a result");
     cluster.network.isolate(leader, true);
     let node = cluster.node(leader);
-    let request = cluster.next_request_id();
-    let lost = tokio::spawn(async move { put(&node, request).await });
+    let request_id = cluster.next_request_id();
+    let pending_put = tokio::spawn(async move { put(&node, request_id).await });
     until("another leader", || {
         cluster
-            .node(other)
+            .node(follower_id)
             .status()
             .leader
             .is_some_and(|l| l.0 != leader)
     })
     .await;
-    cluster.put(other).await.expect("a result");
+    cluster.put(follower_id).await.expect("a result");
     until("the old one to step down", || {
         cluster.node(leader).status().role != Role::Leader
     })
     .await;
     cluster.network.isolate(leader, false);
-    let result = lost.await.expect("no panic");
+    let result = pending_put.await.expect("no panic");
     assert_eq!(result, Err(ProposeError::Superseded), "and not a timeout");
     assert_eq!(cluster.converged_state().await.requests.len(), 2);
     cluster.stop_all().await;
@@ -94,8 +98,8 @@ async fn a_proposal_that_is_abandoned_without_a_leader_is_withdrawn() {
     let node = cluster.node(isolated);
     until("no leader", || node.status().leader.is_none()).await;
     until("held proposals", || node.holds_proposals()).await;
-    let abandoned = cluster.next_request_id();
-    let attempt = tokio::time::timeout(Duration::from_millis(20), put(&node, abandoned));
+    let abandoned_id = cluster.next_request_id();
+    let attempt = tokio::time::timeout(Duration::from_millis(20), put(&node, abandoned_id));
     assert!(attempt.await.is_err());
     cluster.network.isolate(isolated, false);
     cluster.put_with_retry(isolated).await;
@@ -104,7 +108,7 @@ async fn a_proposal_that_is_abandoned_without_a_leader_is_withdrawn() {
             .converged_state()
             .await
             .requests
-            .contains(&abandoned)
+            .contains(&abandoned_id)
     );
     cluster.stop_all().await;
 }
@@ -120,9 +124,9 @@ async fn proposals_and_reads_fail_without_a_quorum() {
     cluster.stop(other_follower).await;
     let node = cluster.node(survivor);
     until("no leader", || node.status().leader.is_none()).await;
-    let (proposed, read) = tokio::join!(cluster.put(survivor), node.read_index());
-    assert_eq!(proposed, Err(ProposeError::NoLeader));
-    assert_eq!(read, Err(ReadError::Timeout));
+    let (put_result, read_result) = tokio::join!(cluster.put(survivor), node.read_index());
+    assert_eq!(put_result, Err(ProposeError::NoLeader));
+    assert_eq!(read_result, Err(ReadError::Timeout));
     let pending_read = {
         let node = node.clone();
         tokio::spawn(async move { node.read_index().await })

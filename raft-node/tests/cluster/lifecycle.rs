@@ -17,8 +17,8 @@ use crate::{
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_whole_cluster_restarts() {
-    let mut cluster = Cluster::with(3, 30, &|_| Arc::new(RealDisk));
+async fn all_entries_survive_a_full_cluster_restart() {
+    let mut cluster = Cluster::with_disks(3, 30, &|_| Arc::new(RealDisk));
     for round in 1..=4 {
         for _ in 0..25 {
             cluster.put(round % 3 + 1).await.expect("a result");
@@ -44,7 +44,7 @@ async fn a_whole_cluster_restarts() {
 async fn power_loss_loses_no_acknowledged_proposal() {
     let disks = fault_disks(3);
     let initial_disks = disks.clone();
-    let mut cluster = Cluster::with(3, 40, &move |id| Arc::new(initial_disks[&id].clone()));
+    let mut cluster = Cluster::with_disks(3, 40, &move |id| Arc::new(initial_disks[&id].clone()));
     let mut disks = disks;
     let mut acknowledged = Vec::new();
     for round in 0..12_u64 {
@@ -60,8 +60,8 @@ async fn power_loss_loses_no_acknowledged_proposal() {
             for proposer in 1..=3 {
                 let request = cluster.next_request_id();
                 let node = cluster.node(proposer);
-                let deadline = Duration::from_secs(3);
-                let result = tokio::time::timeout(deadline, put(&node, request)).await;
+                let timeout = Duration::from_secs(3);
+                let result = tokio::time::timeout(timeout, put(&node, request)).await;
                 if matches!(result, Ok(Ok(_))) {
                     acknowledged.push(request);
                 }
@@ -83,8 +83,8 @@ async fn power_loss_loses_no_acknowledged_proposal() {
     cluster.put(1).await.expect("a result");
     let state = cluster.converged_state().await;
     for request in &acknowledged {
-        let times = state.requests.iter().filter(|r| *r == request).count();
-        assert_eq!(times, 1, "request {request}");
+        let count = state.requests.iter().filter(|r| *r == request).count();
+        assert_eq!(count, 1, "request {request}");
     }
     assert!(acknowledged.len() > 50);
     cluster.stop_all().await;
@@ -110,10 +110,10 @@ async fn a_state_machine_panic_stops_the_node_and_reports_the_message() {
 }
 
 #[tokio::test]
-async fn a_stop_reports_that_the_commit_index_was_not_written() {
+async fn stop_reports_a_failure_to_write_the_commit_index() {
     let disks = fault_disks(1);
     let disk = disks[&1].clone();
-    let cluster = Cluster::with(1, 1_000_000, &move |id| Arc::new(disks[&id].clone()));
+    let cluster = Cluster::with_disks(1, 1_000_000, &move |id| Arc::new(disks[&id].clone()));
     cluster.put_with_retry(1).await;
     // The commit index of the put is not durable yet.
     disk.plan(Plan {
@@ -143,15 +143,15 @@ fn start_alone(dir: &std::path::Path, id: u64) -> Result<raft_node::Node<u64>, S
 #[tokio::test]
 async fn a_log_of_another_member_is_rejected() {
     let dir = tempfile::tempdir().expect("a directory");
-    let started = start_alone(dir.path(), 6);
-    assert!(matches!(started, Err(StartError::WrongMember { .. })));
+    let result = start_alone(dir.path(), 6);
+    assert!(matches!(result, Err(StartError::WrongMember { .. })));
 }
 
 #[test]
 fn a_node_needs_a_runtime_and_stops_with_it() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
-    let started = start_alone(dirs[0].path(), 5);
-    assert!(matches!(started, Err(StartError::NoRuntime)));
+    let result = start_alone(dirs[0].path(), 5);
+    assert!(matches!(result, Err(StartError::NoRuntime)));
 
     let runtime = || {
         let mut builder = tokio::runtime::Builder::new_current_thread();

@@ -65,12 +65,12 @@ async fn cancelled_reads_release_their_budget() {
     let started = Instant::now();
     loop {
         let mut retry = pin!(node.wait_applied(1_000));
-        let rejected = tokio::select! {
+        let result = tokio::select! {
             biased;
             result = retry.as_mut() => result,
             () = ready(()) => break,
         };
-        assert_eq!(rejected, Err(ReadError::TooManyRequests));
+        assert_eq!(result, Err(ReadError::TooManyRequests));
         assert!(started.elapsed() < TIMEOUT, "both gave up long ago");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -97,7 +97,7 @@ async fn every_stop_waits_until_the_log_is_closed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_state_machine_is_dropped_where_it_may_block() {
+async fn the_state_machine_is_dropped_on_the_apply_thread() {
     for _ in 0..10 {
         let dir = tempfile::tempdir().expect("a directory");
         let machine = MachineDisk::default();

@@ -1,4 +1,4 @@
-//! The state machine of the tests. Its disk survives the process.
+//! The state machine for these tests. Its disk survives a restart.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,7 +34,7 @@ pub(crate) struct MachineDisk {
     pub state: Arc<Mutex<State>>,
     pub durable: Arc<AtomicU64>,
     pub bodies: Arc<Mutex<BTreeMap<u64, State>>>,
-    pub installed: Arc<AtomicU64>,
+    pub install_count: Arc<AtomicU64>,
     /// Makes the state machine panic when it applies the next entry.
     pub should_panic: Arc<AtomicBool>,
     pub is_leader: Arc<AtomicBool>,
@@ -179,7 +179,7 @@ impl StateMachine for Machine {
         lock(&self.published).requests.clear();
         self.flush();
         self.publish();
-        self.disk.installed.fetch_add(1, Ordering::SeqCst);
+        self.disk.install_count.fetch_add(1, Ordering::SeqCst);
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! Clusters of nodes, as clients and operators see them.
+//! Integration tests of node clusters, from the point of view of clients and operators.
 
 mod full_disk;
 mod harness;

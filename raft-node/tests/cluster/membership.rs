@@ -17,8 +17,8 @@ async fn a_learner_joins_is_promoted_and_a_member_leaves() {
     for _ in 0..20 {
         cluster.put(1).await.expect("a result");
     }
-    let added = cluster.propose_conf_change(3, 4, b"{}").await;
-    assert!(added > 0, "accepted");
+    let index = cluster.propose_conf_change(3, 4, b"{}").await;
+    assert!(index > 0, "accepted");
     cluster.join(4);
     cluster.put(4).await.expect("a learner forwards proposals");
     assert_eq!(cluster.converged_state().await.learners, [4].into());
@@ -37,7 +37,7 @@ async fn a_learner_joins_is_promoted_and_a_member_leaves() {
 
     // Remove the leader. It must keep running until its process exits.
     let leader = cluster.leader().await;
-    let other = leader % 4 + 1;
+    let follower_id = leader % 4 + 1;
     assert!(cluster.propose_conf_change(1, leader, b"").await > 0);
     let removed_node = cluster.node(leader);
     until("the removal at the leader", || {
@@ -57,26 +57,26 @@ async fn a_learner_joins_is_promoted_and_a_member_leaves() {
     );
     cluster.remove_from_transport(leader);
     cluster.stop(leader).await;
-    cluster.put_with_retry(other).await;
+    cluster.put_with_retry(follower_id).await;
     let conf_state = cluster
         .converged_state()
         .await
         .conf_state
         .expect("a configuration");
     assert_eq!(conf_state.voters.len(), 3);
-    let from_removed = raftpb::message(MessageType::Heartbeat, leader, other, 9);
-    let result = cluster.node(other).step(from_removed).await;
+    let from_removed = raftpb::message(MessageType::Heartbeat, leader, follower_id, 9);
+    let result = cluster.node(follower_id).step(from_removed).await;
     assert_eq!(result, Err(StepError::Removed(MemberId(leader))));
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn force_new_cluster_leaves_a_single_member_that_keeps_its_data() {
-    let mut cluster = Cluster::with(3, 20, &|_| Arc::new(RealDisk));
+    let mut cluster = Cluster::with_disks(3, 20, &|_| Arc::new(RealDisk));
     for id in [1, 2, 3].repeat(15) {
         cluster.put_with_retry(id).await;
     }
-    let before = cluster.converged_state().await.requests;
+    let requests_before = cluster.converged_state().await.requests;
     for id in 1..=2 {
         cluster.stop(id).await;
     }
@@ -86,7 +86,7 @@ async fn force_new_cluster_leaves_a_single_member_that_keeps_its_data() {
     let state = cluster.converged_state().await;
     assert_eq!(state.voters, [3].into());
     assert_eq!(state.removed, [1, 2].into());
-    assert_eq!(state.requests[..before.len()], before);
+    assert_eq!(state.requests[..requests_before.len()], requests_before);
     // It is still the only member after a restart.
     let stopped = cluster.stop(3).await;
     cluster
@@ -101,7 +101,7 @@ async fn a_removed_member_waits_for_its_slow_disk_but_not_for_a_hung_one() {
     for is_hung in [false, true] {
         let disks = [1, 2, 3].map(FaultDisk::new);
         let member_disk = |id: u64| disks[id as usize - 1].clone();
-        let mut cluster = Cluster::with(3, 1_000_000, &|id| Arc::new(member_disk(id)));
+        let mut cluster = Cluster::with_disks(3, 1_000_000, &|id| Arc::new(member_disk(id)));
         let follower = cluster.leader().await % 3 + 1;
         cluster.put_with_retry(follower).await;
         member_disk(follower).stall(true);

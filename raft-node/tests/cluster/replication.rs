@@ -51,8 +51,11 @@ async fn a_linearizable_read_sees_all_previously_acknowledged_writes() {
         tasks.spawn(async move {
             for request in requests {
                 let index = put(&writer, request).await.expect("a result");
-                let read = reader.read_index().await.expect("an index");
-                assert!(read >= index, "read {read} after {index} was acknowledged");
+                let read_index = reader.read_index().await.expect("an index");
+                assert!(
+                    read_index >= index,
+                    "read {read_index} after {index} was acknowledged"
+                );
                 let is_visible = lock(&published).requests.contains(&request);
                 assert!(is_visible, "request {request} is visible at member {id}");
             }
@@ -66,7 +69,7 @@ async fn a_linearizable_read_sees_all_previously_acknowledged_writes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_far_behind_is_sent_a_snapshot() {
-    let mut cluster = Cluster::with(3, 50, &|_| Arc::new(RealDisk));
+    let mut cluster = Cluster::with_disks(3, 50, &|_| Arc::new(RealDisk));
     let leader = cluster.leader().await;
     let lagging = leader % 3 + 1;
     let stopped = cluster.stop(lagging).await;
@@ -81,11 +84,11 @@ async fn a_member_far_behind_is_sent_a_snapshot() {
         .restart(stopped, Arc::new(RealDisk))
         .expect("it starts again");
     assert_eq!(cluster.converged_state().await.requests.len(), 400);
-    let installed = cluster.members[&lagging]
+    let install_count = cluster.members[&lagging]
         .machine
-        .installed
+        .install_count
         .load(Ordering::SeqCst);
-    assert!(installed > 0, "by a snapshot");
+    assert!(install_count > 0, "by a snapshot");
     cluster.put(lagging).await.expect("it takes part again");
     // A restart uses the installed snapshot.
     let stopped = cluster.stop(lagging).await;
@@ -96,7 +99,7 @@ async fn a_member_far_behind_is_sent_a_snapshot() {
     cluster.stop_all().await;
 }
 
-/// Prints the rate. The lower bound is generous, because the machine may be busy.
+/// Prints the throughput. The asserted lower bound is generous, because the machine may be busy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thousand_clients_are_served_concurrently() {
     const CLIENTS: u64 = 1000;

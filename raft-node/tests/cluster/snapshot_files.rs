@@ -18,9 +18,9 @@ use raft_node::{
 
 use crate::harness::{Cluster, until};
 
-const WORKS: u8 = 0;
-const FAILS: u8 = 1;
-const HANGS: u8 = 2;
+const MODE_HEALTHY: u8 = 0;
+const MODE_FAIL: u8 = 1;
+const MODE_HANG: u8 = 2;
 
 /// A real disk on which the creation of `.snap` files fails or hangs.
 #[derive(Clone, Debug, Default)]
@@ -29,10 +29,10 @@ struct SnapshotFaultDisk(Arc<AtomicU8>);
 impl Disk for SnapshotFaultDisk {
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         let is_snapshot = path.extension().is_some_and(|e| e == "snap");
-        while is_snapshot && self.0.load(Ordering::SeqCst) == HANGS {
+        while is_snapshot && self.0.load(Ordering::SeqCst) == MODE_HANG {
             thread::sleep(Duration::from_millis(5));
         }
-        if is_snapshot && self.0.load(Ordering::SeqCst) == FAILS {
+        if is_snapshot && self.0.load(Ordering::SeqCst) == MODE_FAIL {
             return Err(io::ErrorKind::StorageFull.into());
         }
         RealDisk.create(path)
@@ -65,22 +65,22 @@ impl Disk for SnapshotFaultDisk {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commits_do_not_wait_for_a_snapshot_file() {
-    let disk = SnapshotFaultDisk(Arc::new(HANGS.into()));
-    let mut cluster = Cluster::with(1, 20, &|_| Arc::new(disk.clone()));
+    let disk = SnapshotFaultDisk(Arc::new(MODE_HANG.into()));
+    let mut cluster = Cluster::with_disks(1, 20, &|_| Arc::new(disk.clone()));
     for _ in 0..100 {
         cluster.put(1).await.expect("a result");
     }
     let node = cluster.node(1);
     assert_eq!(node.status().snapshot_index, 0);
-    disk.0.store(WORKS, Ordering::SeqCst);
+    disk.0.store(MODE_HEALTHY, Ordering::SeqCst);
     until("a snapshot", || node.status().snapshot_index > 20).await;
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_space_for_a_snapshot_file_is_reported_as_a_full_disk() {
-    let disk = SnapshotFaultDisk(Arc::new(FAILS.into()));
-    let mut cluster = Cluster::with(1, 20, &|_| Arc::new(disk.clone()));
+    let disk = SnapshotFaultDisk(Arc::new(MODE_FAIL.into()));
+    let mut cluster = Cluster::with_disks(1, 20, &|_| Arc::new(disk.clone()));
     let mut results = Vec::new();
     while results.last().is_none_or(Result::is_ok) {
         assert!(results.len() < 10_000, "the log grows without a limit");
@@ -90,7 +90,7 @@ async fn no_space_for_a_snapshot_file_is_reported_as_a_full_disk() {
     let node = cluster.node(1);
     let health = || *node.health().borrow();
     until("unwell", || health() == Health::Unwell(Fault::DiskFull)).await;
-    disk.0.store(WORKS, Ordering::SeqCst);
+    disk.0.store(MODE_HEALTHY, Ordering::SeqCst);
     until("well", || health() == Health::Well).await;
     cluster.put(1).await.expect("a result");
     cluster.stop_all().await;

@@ -24,17 +24,17 @@ pub fn proven_commit<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> u64 {
 
 /// Like [`proven_commit`], given the index and payload of each membership change.
 pub fn proven_by_changes<'a>(changes: impl IntoIterator<Item = (u64, &'a Bytes)>) -> u64 {
-    let mut proven = 0;
+    let mut proven_index = 0;
     let mut previous = None;
     for (index, data) in changes {
         if let Some(previous) = previous
             && (previous + 1 < index || has_request_id(data))
         {
-            proven = previous;
+            proven_index = previous;
         }
         previous = Some(index);
     }
-    proven
+    proven_index
 }
 
 /// Returns whether the encoded membership change has an ID other than 0.
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     /// `log` has one character per entry: a digit for a change with that ID, or a dot for a normal entry.
-    fn proven(log: &str) -> u64 {
+    fn proven_commit_for(log: &str) -> u64 {
         let entry = |(index, character): (u64, char)| match character.to_digit(10) {
             Some(id) => Entry {
                 entry_type: EntryType::ConfChange as i32,
@@ -72,22 +72,22 @@ mod tests {
 
     #[test]
     fn a_proposed_change_proves_only_the_change_before_it() {
-        assert_eq!(proven(""), 0);
-        assert_eq!(proven("..7.."), 0);
-        assert_eq!(proven("78"), 1);
-        assert_eq!(proven(".7..8.9.."), 5);
-        assert_eq!(proven("000.7"), 3);
+        assert_eq!(proven_commit_for(""), 0);
+        assert_eq!(proven_commit_for("..7.."), 0);
+        assert_eq!(proven_commit_for("78"), 1);
+        assert_eq!(proven_commit_for(".7..8.9.."), 5);
+        assert_eq!(proven_commit_for("000.7"), 3);
     }
 
     #[test]
     fn consecutive_changes_with_id_zero_are_never_split() {
-        assert_eq!(proven("00"), 0);
-        assert_eq!(proven("000.."), 0);
-        assert_eq!(proven("000.7.00"), 5);
+        assert_eq!(proven_commit_for("00"), 0);
+        assert_eq!(proven_commit_for("000.."), 0);
+        assert_eq!(proven_commit_for("000.7.00"), 5);
     }
 
     #[test]
-    fn a_change_with_id_zero_is_proof_if_another_entry_precedes_it() {
-        assert_eq!(proven("000.0.0"), 5);
+    fn a_change_with_id_zero_proves_a_commit_if_a_normal_entry_precedes_it() {
+        assert_eq!(proven_commit_for("000.0.0"), 5);
     }
 }

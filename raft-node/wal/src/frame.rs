@@ -7,7 +7,7 @@
 //!
 //! Fields are written as etcd writes them up to version 3.6, including zero values, so an entry is encoded to the same
 //! bytes as in etcd. CRC records written by this crate start with an extra field, {4 tag}, which etcd skips (see
-//! `mark`). etcd: server/storage/wal/encoder.go, decoder.go, walpb/record.proto.
+//! `sync_mark`). etcd: server/storage/wal/encoder.go, decoder.go, walpb/record.proto.
 
 use std::ops::Range;
 
@@ -66,8 +66,8 @@ fn put_record(out: &mut Vec<u8>, crc: &mut u32, kind: RecordType, chunks: &[&[u8
 fn put_frame(out: &mut Vec<u8>, head: &[u8], chunks: &[&[u8]]) {
     let record_len = head.len() + chunks.iter().map(|chunk| chunk.len()).sum::<usize>();
     let padding = padding_len(record_len as u64);
-    let top = if padding == 0 { 0 } else { 0x80 | padding };
-    let length = record_len as u64 | top << 56;
+    let top_byte = if padding == 0 { 0 } else { 0x80 | padding };
+    let length = record_len as u64 | top_byte << 56;
     out.reserve(LENGTH_BYTES + record_len + padding as usize);
     out.extend_from_slice(&length.to_le_bytes());
     out.extend_from_slice(head);
@@ -82,7 +82,7 @@ fn padding_len(record_len: u64) -> u64 {
 }
 
 /// Appends a record holding the running CRC. Every segment starts with such a record. Anywhere else in a segment, the
-/// record serves as a sync mark (see `mark`).
+/// record serves as a sync mark (see `sync_mark`).
 pub(crate) fn put_crc(out: &mut Vec<u8>, crc: u32, tag: Option<Tag>) {
     let fields = Fields::new([RecordType::Crc as u64, u64::from(crc)]);
     match tag {
@@ -209,9 +209,9 @@ pub(crate) fn decode_length(bytes: [u8; LENGTH_BYTES]) -> Length {
     }
     let record = word & !(0xff << 56);
     let padding = padding_len(record);
-    let top = word >> 56;
+    let top_byte = word >> 56;
     let expected = if padding == 0 { 0 } else { 0x80 | padding };
-    if record == 0 || top != expected {
+    if record == 0 || top_byte != expected {
         return Length::Invalid;
     }
     Length::Frame { record, padding }
@@ -275,12 +275,12 @@ pub(crate) fn record_len(bytes: &[u8]) -> Result<u64, RecordLenError> {
     let kind = field(bytes, &mut offset, 0x08)?;
     let kind = RecordType::from_number(kind).ok_or(RecordLenError::Invalid)?;
     field(bytes, &mut offset, 0x10)?;
-    let data = match kind {
+    let data_len = match kind {
         RecordType::Crc => 0,
         _ => field(bytes, &mut offset, 0x1a)?,
     };
     (offset as u64)
-        .checked_add(data)
+        .checked_add(data_len)
         .ok_or(RecordLenError::Invalid)
 }
 
@@ -340,7 +340,7 @@ mod tests {
 
     use super::*;
 
-    /// Record and frame of an entry, as etcd 3.6.16 writes them.
+    /// Checks an entry's record and frame against the bytes that etcd 3.6.16 writes.
     #[test]
     fn an_entry_encodes_to_the_same_bytes_as_in_etcd() {
         let entry = Entry {
@@ -420,8 +420,8 @@ mod tests {
             let bytes = &out[8..8 + record as usize];
             prop_assert_eq!(record_len(bytes), Ok(record));
             let parsed = decode_record(bytes).expect("a record");
-            for cut in 0..parsed.data.start {
-                prop_assert_eq!(record_len(&bytes[..cut]), Err(RecordLenError::Truncated));
+            for prefix_len in 0..parsed.data.start {
+                prop_assert_eq!(record_len(&bytes[..prefix_len]), Err(RecordLenError::Truncated));
             }
             prop_assert_eq!(Entry::decode(&bytes[parsed.data])?, entry);
         }

@@ -111,7 +111,9 @@ impl Wal {
         let segments = segment::open(&*disk, dir, &names[first..], Access::ReadWrite)?;
         segments.iter().try_for_each(Segment::lock)?;
         let mut log = LogView::new(start);
-        let tail = replay::scan(dir, &segments, &mut |kind, data| log.record(kind, data))?;
+        let tail = replay::scan(dir, &segments, &mut |kind, data| {
+            log.apply_record(kind, data)
+        })?;
         log.check()?;
         let position = Position {
             metadata: tail.raw_metadata,
@@ -122,7 +124,7 @@ impl Wal {
             offset: tail.offset,
             released: names[..first].to_vec(),
             unrepaired: Some(Unrepaired {
-                maybe_unsynced: tail.synced..tail.offset,
+                maybe_unsynced: tail.synced_offset..tail.offset,
                 trailing: tail.offset..tail.end,
                 torn: tail.torn.clone(),
             }),

@@ -119,7 +119,7 @@ impl Cleanup {
     /// segment.
     pub(crate) fn run(self, disk: &dyn Disk) {
         let (path, result) = match &self {
-            Cleanup::Truncate(path, file, used) => (path, file.truncate(*used)),
+            Cleanup::Truncate(path, file, length) => (path, file.truncate(*length)),
             Cleanup::Remove(path) => (path, disk.remove(path)),
         };
         if let Err(error) = result {
@@ -264,9 +264,9 @@ impl Shared {
     fn run(&self, queue: &Receiver<Job>) {
         let mut step = ZeroStep::with_max(ZERO_STEP_BYTES as u64);
         // The time at which the next zero-fill step may start.
-        let mut due: Option<Instant> = None;
+        let mut next_step_at: Option<Instant> = None;
         loop {
-            let job = match due {
+            let job = match next_step_at {
                 Some(deadline) => {
                     queue.recv_timeout(deadline.saturating_duration_since(Instant::now()))
                 }
@@ -275,13 +275,13 @@ impl Shared {
             match job {
                 Ok(Job::Cleanup(operations)) => self.clean_up(operations),
                 Ok(Job::Fill) => {}
-                Err(RecvTimeoutError::Timeout) => due = None,
+                Err(RecvTimeoutError::Timeout) => next_step_at = None,
                 Err(RecvTimeoutError::Disconnected) => return,
             }
             let start = Instant::now();
-            if due.is_none() && self.step(&mut step) {
+            if next_step_at.is_none() && self.step(&mut step) {
                 let delay = STEP_DELAY_MIN.max(start.elapsed() * STEP_DELAY_FACTOR);
-                due = Some(Instant::now() + delay);
+                next_step_at = Some(Instant::now() + delay);
             }
         }
     }

@@ -32,7 +32,7 @@ pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool, WalError> {
 
 /// Turns a corruption error into [`WalError::Locked`] if another process has the log open. A log can appear to have a
 /// hole if it is read while another process appends to it.
-pub(crate) fn unless_in_use(disk: &dyn Disk, dir: &Path, error: WalError) -> WalError {
+pub(crate) fn locked_if_in_use(disk: &dyn Disk, dir: &Path, error: WalError) -> WalError {
     let lock = || {
         let names = segment::list(disk, dir)?;
         let last = &names[names.len().saturating_sub(1)..];
@@ -69,8 +69,10 @@ fn read(disk: &dyn Disk, dir: &Path, start: Option<WalSnapshot>) -> Result<LogVi
     let first = segment::select(&names, dir, start.index)?;
     let segments = segment::open(disk, dir, &names[first..], Access::Read)?;
     let mut log = LogView::new(start);
-    let result = scan(dir, &segments, &mut |kind, data| log.record(kind, data));
-    result.map_err(|error| unless_in_use(disk, dir, error))?;
+    let result = scan(dir, &segments, &mut |kind, data| {
+        log.apply_record(kind, data)
+    });
+    result.map_err(|error| locked_if_in_use(disk, dir, error))?;
     log.check()?;
     Ok(log)
 }
@@ -81,7 +83,7 @@ pub(crate) struct Tail {
     pub(crate) crc: u32,
     pub(crate) marks: SyncMarks,
     /// Offset of the last sync mark, or 0 if there is none.
-    pub(crate) synced: u64,
+    pub(crate) synced_offset: u64,
     /// End of the valid records.
     pub(crate) offset: u64,
     /// End of any data after the valid records.
@@ -117,13 +119,13 @@ fn scan_segment(
     previous: Option<Tail>,
     visit: &mut Visit<'_>,
 ) -> Result<Tail, WalError> {
-    let (chained, crc, mut metadata) = match previous {
+    let (is_chained, crc, mut metadata) = match previous {
         Some(tail) => (true, tail.crc, Some((tail.metadata, tail.raw_metadata))),
         None => (false, 0, None),
     };
     let mut reader = SegmentReader::new(segment, is_last, crc)?;
     let mut record_index = 0u64;
-    let mut synced = 0;
+    let mut synced_offset = 0;
     loop {
         let record = match reader.next()? {
             Step::End { offset, torn } => {
@@ -146,7 +148,7 @@ fn scan_segment(
                 return Ok(Tail {
                     crc: reader.crc,
                     marks: reader.marks,
-                    synced,
+                    synced_offset,
                     offset,
                     end,
                     torn,
@@ -159,12 +161,12 @@ fn scan_segment(
         let crc = record.crc;
         let data = record.data;
         let result = match (record_index, record.kind) {
-            (0, RecordType::Crc) if !chained => {
+            (0, RecordType::Crc) if !is_chained => {
                 reader.crc = crc;
                 Ok(())
             }
             (_, RecordType::Crc) if crc == reader.crc => {
-                synced = record.offset;
+                synced_offset = record.offset;
                 Ok(())
             }
             (0, RecordType::Crc) => Err("the crc does not match the preceding segment".into()),
@@ -173,7 +175,7 @@ fn scan_segment(
                 Err("the segment has no header".into())
             }
             (_, RecordType::Metadata) => match &metadata {
-                Some((_, known)) if *known == data => Ok(()),
+                Some((_, known_raw)) if *known_raw == data => Ok(()),
                 Some(_) => Err("conflicting metadata".into()),
                 None => decode_metadata(&data).map(|decoded| {
                     metadata = Some((decoded, Bytes::copy_from_slice(&data)));
@@ -255,12 +257,12 @@ impl LogView {
         }
     }
 
-    pub(crate) fn record(&mut self, kind: RecordType, data: Bytes) -> Result<(), String> {
+    pub(crate) fn apply_record(&mut self, kind: RecordType, data: Bytes) -> Result<(), String> {
         match kind {
-            RecordType::Entry => self.entry(decode_entry(data)?),
-            RecordType::State => self.state(decode_state(data)?),
+            RecordType::Entry => self.apply_entry(decode_entry(data)?),
+            RecordType::State => self.apply_state(decode_state(data)?),
             RecordType::Snapshot => {
-                self.snapshot(decode_snapshot(data)?);
+                self.apply_snapshot(decode_snapshot(data)?);
                 Ok(())
             }
             RecordType::Metadata | RecordType::Crc => Ok(()),
@@ -269,7 +271,7 @@ impl LogView {
 
     /// Applies a hard state record. The CRC does not cover the record type, so corruption can turn an entry into a hard
     /// state or vice versa. This is detected because the decoded record then has values that raft cannot produce.
-    fn state(&mut self, state: HardState) -> Result<(), String> {
+    fn apply_state(&mut self, state: HardState) -> Result<(), String> {
         if !follows(&self.hard_state, &state) {
             return Err(
                 "a hard state has a lower term or commit index than the previous one".into(),
@@ -281,7 +283,7 @@ impl LogView {
 
     /// Applies an entry record. The entry replaces all entries from its index on, even if that index precedes the start
     /// snapshot.
-    fn entry(&mut self, mut entry: Entry) -> Result<(), String> {
+    fn apply_entry(&mut self, mut entry: Entry) -> Result<(), String> {
         if entry.term == 0 || EntryType::try_from(entry.entry_type).is_err() {
             return Err(format!("entry {} is not a valid Raft entry", entry.index));
         }
@@ -331,7 +333,7 @@ impl LogView {
         Ok(())
     }
 
-    fn snapshot(&mut self, snapshot: WalSnapshot) {
+    fn apply_snapshot(&mut self, snapshot: WalSnapshot) {
         if snapshot.index == self.start.index {
             if snapshot.term != self.start.term {
                 self.mismatch = Some(snapshot.term);
@@ -421,7 +423,7 @@ mod tests {
             conf_state: None,
         });
         for (kind, data) in records {
-            log.record(kind, data.into())?;
+            log.apply_record(kind, data.into())?;
         }
         Ok(log.entries.iter().map(|e| (e.term, e.index)).collect())
     }
@@ -429,39 +431,48 @@ mod tests {
     #[test]
     fn records_that_raft_cannot_have_written_are_rejected() {
         let log = || vec![entry(0, 1, 1), entry(0, 2, 2), state(2, 2)];
-        let reason = |record| {
+        let rejection_reason = |record| {
             let mut records = log();
             records.push(record);
             view(0, records).expect_err("impossible")
         };
         assert_eq!(view(0, log()), Ok(vec![(1, 1), (2, 2)]));
-        assert_eq!(reason(entry(0, 2, 4)), "entry 4 does not follow entry 2");
-        assert_eq!(reason(entry(0, 0, 3)), "entry 3 is not a valid Raft entry");
-        assert_eq!(reason(entry(3, 2, 3)), "entry 3 is not a valid Raft entry");
         assert_eq!(
-            reason(entry(0, 1, 3)),
+            rejection_reason(entry(0, 2, 4)),
+            "entry 4 does not follow entry 2"
+        );
+        assert_eq!(
+            rejection_reason(entry(0, 0, 3)),
+            "entry 3 is not a valid Raft entry"
+        );
+        assert_eq!(
+            rejection_reason(entry(3, 2, 3)),
+            "entry 3 is not a valid Raft entry"
+        );
+        assert_eq!(
+            rejection_reason(entry(0, 1, 3)),
             "entry 3 has a lower term than the previous entry"
         );
         assert_eq!(
-            reason(entry(0, 3, 2)),
+            rejection_reason(entry(0, 3, 2)),
             "committed entry 2 is overwritten by a later record"
         );
         assert_eq!(
-            reason(state(1, 2)),
+            rejection_reason(state(1, 2)),
             "a hard state has a lower term or commit index than the previous one"
         );
         assert_eq!(
-            reason(state(2, 1)),
+            rejection_reason(state(2, 1)),
             "a hard state has a lower term or commit index than the previous one"
         );
-        let message = reason((RecordType::Entry, vec![0xff]));
+        let message = rejection_reason((RecordType::Entry, vec![0xff]));
         assert!(message.starts_with("invalid entry record"), "{message}");
     }
 
     #[test]
     fn the_log_after_a_snapshot_has_only_later_entries() {
-        let before = || vec![entry(0, 1, 4), entry(0, 2, 5), entry(0, 2, 6)];
-        let view_with = |extra: Vec<_>| view(5, [before(), extra].concat()).expect("a log");
+        let base_records = || vec![entry(0, 1, 4), entry(0, 2, 5), entry(0, 2, 6)];
+        let view_with = |extra: Vec<_>| view(5, [base_records(), extra].concat()).expect("a log");
         // Three cases: a snapshot of this log, one that replaces a conflicting log, and one that is ahead of the log.
         assert_eq!(view_with(vec![snapshot(5, 2)]), [(2, 6)]);
         let stale = vec![entry(0, 1, 5), entry(0, 1, 6), snapshot(5, 2)];
@@ -477,20 +488,20 @@ mod tests {
 
     #[test]
     fn an_uncommitted_later_snapshot_is_ignored() {
-        let replaced = |records: Vec<(RecordType, Vec<u8>)>| {
+        let replacing_index = |records: Vec<(RecordType, Vec<u8>)>| {
             let mut log = LogView::new(WalSnapshot::default());
             for (kind, data) in records {
-                log.record(kind, data.into()).expect("a log");
+                log.apply_record(kind, data.into()).expect("a log");
             }
             log.replaced_by().map(|snapshot| snapshot.index)
         };
         let local_log = || vec![entry(0, 1, 1), entry(0, 1, 2), entry(0, 1, 3), state(1, 1)];
         // The record was written, but not the hard state after it.
         let torn = [local_log(), vec![snapshot(2, 2)]].concat();
-        assert_eq!(replaced(torn.clone()), None);
+        assert_eq!(replacing_index(torn.clone()), None);
         // The leader then sent the entries instead.
         let caught_up = vec![entry(0, 2, 2), entry(0, 2, 3), state(2, 3)];
-        assert_eq!(replaced([torn.clone(), caught_up].concat()), None);
-        assert_eq!(replaced([torn, vec![state(2, 2)]].concat()), Some(2));
+        assert_eq!(replacing_index([torn.clone(), caught_up].concat()), None);
+        assert_eq!(replacing_index([torn, vec![state(2, 2)]].concat()), Some(2));
     }
 }

@@ -1,6 +1,6 @@
 //! Salvages the readable parts of a corrupt WAL, for `etcdutl repair`.
 //!
-//! A *run* is a sequence of records with an unbroken CRC chain. After a damaged region, a new run starts from the CRC
+//! A *run* is a sequence of records with an unbroken CRC chain. After a corrupt region, a new run starts from the CRC
 //! stored in the next frame.
 //!
 //! Invariant: an entry is considered committed only if a hard state or a membership change (see `commit`) in the same
@@ -118,7 +118,7 @@ pub fn read_with_applied(
         let size = file.size().context("measure", &path)?;
         let bytes = read_lossy(&*file, size as usize);
         let torn_from = (names.last() == Some(name)).then_some(applied);
-        reader.segment(*name, &path, &bytes, torn_from);
+        reader.read_segment(*name, &path, &bytes, torn_from);
         progress(size);
     }
     Ok(reader.finish(dir))
@@ -263,7 +263,13 @@ struct Reader {
 impl Reader {
     /// Reads one segment. `torn_from` is set only for the last segment, and is the entry index after which a torn write
     /// is possible. Apparent records after a torn write may really be part of an entry's payload.
-    fn segment(&mut self, name: SegmentName, path: &Path, bytes: &Bytes, torn_from: Option<u64>) {
+    fn read_segment(
+        &mut self,
+        name: SegmentName,
+        path: &Path,
+        bytes: &Bytes,
+        torn_from: Option<u64>,
+    ) {
         self.log.segments += 1;
         let (mut runs, end) = find_runs(bytes);
         let mut records = runs.iter().take(1).flat_map(|run| &run.records);
@@ -291,7 +297,7 @@ impl Reader {
                 self.start_run();
             }
             for (kind, data) in &run.records {
-                if self.record(*kind, data.clone()).is_none() {
+                if self.apply_record(*kind, data.clone()).is_none() {
                     self.start_run();
                     defects.push(Defect::Impossible);
                 }
@@ -315,12 +321,12 @@ impl Reader {
 
     /// Applies a record, or returns `None` if it is implausible. The plausibility check is needed because the CRC does
     /// not cover the record type.
-    fn record(&mut self, kind: RecordType, data: Bytes) -> Option<()> {
+    fn apply_record(&mut self, kind: RecordType, data: Bytes) -> Option<()> {
         match kind {
-            RecordType::Entry => self.entry(decode_entry(data).ok()?),
-            RecordType::State => self.state(decode_state(data).ok()?),
+            RecordType::Entry => self.apply_entry(decode_entry(data).ok()?),
+            RecordType::State => self.apply_state(decode_state(data).ok()?),
             RecordType::Snapshot => {
-                self.snapshot(decode_snapshot(data).ok()?);
+                self.apply_snapshot(decode_snapshot(data).ok()?);
                 Some(())
             }
             RecordType::Metadata => (decode_metadata(&data).ok() == self.log.owner).then_some(()),
@@ -328,7 +334,7 @@ impl Reader {
         }
     }
 
-    fn entry(&mut self, entry: Entry) -> Option<()> {
+    fn apply_entry(&mut self, entry: Entry) -> Option<()> {
         let is_known = matches!(entry.kind()?, EntryType::Normal | EntryType::ConfChange);
         if !is_known
             || entry.term == 0
@@ -353,7 +359,7 @@ impl Reader {
         Some(())
     }
 
-    fn state(&mut self, state: HardState) -> Option<()> {
+    fn apply_state(&mut self, state: HardState) -> Option<()> {
         let uncommitted = &mut self.log.uncommitted;
         let last = uncommitted.back().map(|last| (last.index, last.term));
         if !follows(&self.state, &state) || state.term < last.map_or(1, |(_, term)| term) {
@@ -382,7 +388,7 @@ impl Reader {
         self.log.commit = self.log.commit.max(commit);
     }
 
-    fn snapshot(&mut self, snapshot: WalSnapshot) {
+    fn apply_snapshot(&mut self, snapshot: WalSnapshot) {
         let uncommitted = &mut self.log.uncommitted;
         let position =
             (uncommitted.front()).and_then(|first| snapshot.index.checked_sub(first.index));

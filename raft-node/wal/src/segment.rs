@@ -8,7 +8,7 @@
 //! * The file ends within the frame.
 //!
 //! Any other invalid frame is corruption, as is an apparently torn frame that is followed by a sync mark (see
-//! `remains`). etcd: server/storage/wal/decoder.go, `isTornEntry`; util.go.
+//! `torn_tail`). etcd: server/storage/wal/decoder.go, `isTornEntry`; util.go.
 
 use std::{
     fmt,
@@ -101,9 +101,9 @@ impl Segment {
         for offset in range.clone().step_by(CHUNK_BYTES) {
             // At most the size of the block, so it fits.
             let len = (range.end - offset).min(CHUNK_BYTES as u64) as usize;
-            let read =
+            let bytes_read =
                 read_full(&*self.file, &mut block[..len], offset).context("read", &self.path)?;
-            visit(&block[..read], offset)?;
+            visit(&block[..bytes_read], offset)?;
         }
         Ok(())
     }
@@ -381,23 +381,23 @@ impl<'a> SegmentReader<'a> {
     fn is_unused_from(&self, mut offset: u64) -> Result<bool, WalError> {
         let mut block = vec![0; CHUNK_BYTES];
         loop {
-            let read = read_full(&*self.segment.file, &mut block, offset)
+            let bytes_read = read_full(&*self.segment.file, &mut block, offset)
                 .context("read", &self.segment.path)?;
-            if block[..read].iter().any(|byte| *byte != 0) {
+            if block[..bytes_read].iter().any(|byte| *byte != 0) {
                 return Ok(false);
             }
-            if read < block.len() {
+            if bytes_read < block.len() {
                 return Ok(true);
             }
-            offset += read as u64;
+            offset += bytes_read as u64;
         }
     }
 
     /// Returns whether a zero length field is followed by a valid record in the same sector. That never happens in
     /// unused space, so it means that the length field has lost its only set bit.
     fn valid_record_follows(&mut self) -> Result<bool, WalError> {
-        let body = self.offset + LENGTH_BYTES as u64;
-        if body.is_multiple_of(SECTOR_BYTES as u64) {
+        let body_offset = self.offset + LENGTH_BYTES as u64;
+        if body_offset.is_multiple_of(SECTOR_BYTES as u64) {
             return Ok(false);
         }
         self.is_length_corrupt(0)
@@ -415,13 +415,13 @@ impl<'a> SegmentReader<'a> {
             return Ok(false);
         }
         self.window.resize(target_len, 0);
-        let read = read_full(
+        let bytes_read = read_full(
             &*self.segment.file,
             &mut self.window[buffered..],
             self.offset + buffered as u64,
         )
         .context("read", &self.segment.path)?;
-        self.window.truncate(buffered + read);
+        self.window.truncate(buffered + bytes_read);
         Ok(self.window.len() >= min_len)
     }
 }
@@ -429,8 +429,8 @@ impl<'a> SegmentReader<'a> {
 /// Returns whether any sector in `bytes` contains only zeros. `bytes` is located at `offset` in the file, and may start
 /// and end in the middle of a sector.
 fn has_empty_sector(bytes: &[u8], offset: u64) -> bool {
-    let first = SECTOR_BYTES - (offset % SECTOR_BYTES as u64) as usize;
-    let (head, rest) = bytes.split_at(first.min(bytes.len()));
+    let head_len = SECTOR_BYTES - (offset % SECTOR_BYTES as u64) as usize;
+    let (head, rest) = bytes.split_at(head_len.min(bytes.len()));
     std::iter::once(head)
         .chain(rest.chunks(SECTOR_BYTES))
         .any(|part| !part.is_empty() && part.iter().all(|byte| *byte == 0))
@@ -460,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn reading_starts_at_the_last_segment_that_is_early_enough() {
+    fn select_returns_the_last_segment_that_starts_at_or_before_the_index() {
         let names: Vec<_> = [(3, 0), (4, 101), (5, 61)]
             .map(|(seq, index)| SegmentName { seq, index })
             .into();

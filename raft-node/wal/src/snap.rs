@@ -123,9 +123,9 @@ impl Snapshotter {
             .dir
             .join(format!("{TEMP_PREFIX}-{term:016x}-{index:016x}.snap"));
         let rename = |()| self.disk.rename(&temp_path, &target);
-        let written = self.write(&temp_path, &bytes);
-        let saved = written.and_then(|done| rename(done).context("rename to", &target));
-        saved.inspect_err(|_| {
+        let write_result = self.write(&temp_path, &bytes);
+        let save_result = write_result.and_then(|done| rename(done).context("rename to", &target));
+        save_result.inspect_err(|_| {
             // If this fails, `remove_temporaries` removes the file at the next startup.
             let _ = self.disk.remove(&temp_path);
         })?;
@@ -139,9 +139,9 @@ impl Snapshotter {
         let start = Instant::now();
         let file = self.disk.create(path).context("create", path)?;
         file.write_at(bytes, 0).context("write", path)?;
-        let synced = file.sync_data();
+        let result = file.sync_data();
         self.metrics.fsync.record(start.elapsed().as_secs_f64());
-        synced.context("sync", path)
+        result.context("sync", path)
     }
 
     /// Returns the newest valid snapshot that appears in `recorded`, the result of [`crate::snapshots`]. Also returns

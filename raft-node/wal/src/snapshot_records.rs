@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::{
     WalError, WalSnapshot,
     frame::RecordType,
-    replay::{decode_entry, decode_snapshot, decode_state, scan, unless_in_use},
+    replay::{decode_entry, decode_snapshot, decode_state, locked_if_in_use, scan},
     segment,
 };
 use crate::disk::{Access, Disk};
@@ -50,12 +50,12 @@ fn read(disk: &dyn Disk, dir: &Path, index: u64) -> Result<(Records, u64), WalEr
         .windows(2)
         .rposition(|pair| pair[0].seq.checked_add(1) != Some(pair[1].seq))
         .map_or(0, |gap| gap + 1);
-    let containing = names.iter().rposition(|name| name.index <= index);
-    let first = after_gap.max(containing.unwrap_or(0));
+    let containing_position = names.iter().rposition(|name| name.index <= index);
+    let first = after_gap.max(containing_position.unwrap_or(0));
     let segments = segment::open(disk, dir, &names[first..], Access::Read)?;
     let mut records = Records::default();
-    let scanned = scan(dir, &segments, &mut |kind, data| records.add(kind, data));
-    scanned.map_err(|error| unless_in_use(disk, dir, error))?;
+    let result = scan(dir, &segments, &mut |kind, data| records.add(kind, data));
+    result.map_err(|error| locked_if_in_use(disk, dir, error))?;
     Ok((records, names.get(first).map_or(0, |name| name.index)))
 }
 

@@ -35,16 +35,16 @@ pub(super) fn find_data_end(
     let mut end = offset;
     let mut search_from = offset;
     loop {
-        let read =
+        let bytes_read =
             read_full(&*segment.file, &mut chunk, chunk_offset).context("read", &segment.path)?;
-        let bytes = &chunk[..read];
+        let bytes = &chunk[..bytes_read];
         if chunk_offset == offset {
             // If the torn frame's header is intact, skip its payload.
             search_from += frame::frame_len(bytes).unwrap_or(0);
         }
-        if bytes != &zeros[..read] {
+        if bytes != &zeros[..bytes_read] {
             let mut positions =
-                (search_from.max(chunk_offset)..chunk_offset + read as u64).step_by(8);
+                (search_from.max(chunk_offset)..chunk_offset + bytes_read as u64).step_by(8);
             // The offset lies within the chunk, so the cast cannot truncate.
             let is_mark = |position: &u64| {
                 marks.is_mark_at(&bytes[(position - chunk_offset) as usize..], *position)
@@ -60,9 +60,10 @@ pub(super) fn find_data_end(
             }
             let mut sectors = bytes.chunks(SECTOR_BYTES);
             let last = sectors.rposition(|sector| sector != &zeros[..sector.len()]);
-            end = chunk_offset + read.min(last.map_or(0, |last| (last + 1) * SECTOR_BYTES)) as u64;
+            end = chunk_offset
+                + bytes_read.min(last.map_or(0, |last| (last + 1) * SECTOR_BYTES)) as u64;
         }
-        if read < chunk.len() {
+        if bytes_read < chunk.len() {
             return Ok(end);
         }
         chunk_offset += ZERO_STEP_BYTES as u64;
@@ -79,15 +80,15 @@ pub(super) fn move_to_broken_file(
     let mut name = segment.path.clone().into_os_string();
     name.push(format!(".{}.broken", range.start));
     let broken_path = PathBuf::from(name);
-    let temporary = segment.path.with_extension("tmp");
+    let temp_path = segment.path.with_extension("tmp");
     let copy = || {
-        let file = disk.create(&temporary).context("create", &temporary)?;
+        let file = disk.create(&temp_path).context("create", &temp_path)?;
         segment.for_each_block(range.clone(), |block, offset| {
             let result = file.write_at(block, offset - range.start);
-            result.context("write", &temporary)
+            result.context("write", &temp_path)
         })?;
-        file.sync_data().context("sync", &temporary)?;
-        disk.rename(&temporary, &broken_path)
+        file.sync_data().context("sync", &temp_path)?;
+        disk.rename(&temp_path, &broken_path)
             .context("rename to", &broken_path)?;
         let dir = parent(&broken_path);
         disk.sync_dir(&dir).context("sync", dir)
@@ -100,7 +101,7 @@ pub(super) fn move_to_broken_file(
         // disk.
         Err(error) if is_full(&error.source) => {
             // Ignore errors: the file may not exist, and any leftover is removed at the next startup.
-            let _ = disk.remove(&temporary);
+            let _ = disk.remove(&temp_path);
             tracing::warn!(path = %broken_path.display(), "no space to save a copy of the partially written end of the WAL");
         }
         Err(error) => return Err(error),

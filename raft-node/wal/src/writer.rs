@@ -176,9 +176,9 @@ impl Wal {
     pub fn repair(&mut self) -> Result<(), WalError> {
         self.ensure_usable()?;
         if let Some(unrepaired) = self.unrepaired.take() {
-            let repaired = unrepaired.repair(&*self.disk, &self.dir, self.tail()?);
-            self.failed |= repaired.is_err();
-            repaired?;
+            let result = unrepaired.repair(&*self.disk, &self.dir, self.tail()?);
+            self.failed |= result.is_err();
+            result?;
             self.is_mark_due = true;
         }
         Ok(())
@@ -199,14 +199,14 @@ impl Wal {
             .filter(|state| **state != HardState::default())
             .map(|state| self.validated_hard_state(*state))
             .transpose()?;
-        let payload: usize = entries
+        let payload_bytes: usize = entries
             .iter()
             .map(|entry| entry.data.len() + ENTRY_OVERHEAD_BYTES + FRAME_OVERHEAD_BYTES)
             .sum();
         if entries.is_empty() && state.is_none() {
             return self.ensure_usable();
         }
-        self.ensure_space(payload + ENTRY_OVERHEAD_BYTES + FRAME_OVERHEAD_BYTES)?;
+        self.ensure_space(payload_bytes + ENTRY_OVERHEAD_BYTES + FRAME_OVERHEAD_BYTES)?;
         self.write(|buf, crc| put_batch(buf, crc, entries, state))?;
         self.record_append(entries, state);
         Ok(())
@@ -224,9 +224,9 @@ impl Wal {
         let state = Some(self.validated_hard_state(*hard_state)?);
         self.repair()?;
         if !entries.is_empty() {
-            let cut = self.cut_with(|buf, crc| put_batch(buf, crc, entries, state));
-            self.failed |= cut.is_err();
-            if cut? {
+            let cut_result = self.cut_with(|buf, crc| put_batch(buf, crc, entries, state));
+            self.failed |= cut_result.is_err();
+            if cut_result? {
                 self.record_append(entries, state);
                 self.is_mark_due = true;
                 return Ok(());
@@ -251,7 +251,7 @@ impl Wal {
     /// recovery would ignore the snapshot record and then find a gap before the following entries.
     pub fn save_snapshot(&mut self, snapshot: &WalSnapshot) -> Result<(), WalError> {
         if snapshot.index > 0 && snapshot.conf_state.is_none() {
-            // etcd's tools reject a snapshot record that has no `conf_state_len`.
+            // etcd's tools reject a snapshot record that has no `conf_state`.
             return Err(WalError::Refused(format!(
                 "the snapshot at index {} has no membership configuration",
                 snapshot.index
@@ -391,14 +391,14 @@ impl Wal {
         encode(&mut buffer, &mut crc);
         let tail = self.tail()?;
         let start = Instant::now();
-        let written = tail.file.write_at(&buffer, self.offset);
-        let written = written.context("write", &tail.path);
+        let write_result = tail.file.write_at(&buffer, self.offset);
+        let write_result = write_result.context("write", &tail.path);
         self.options
             .metrics
             .write_seconds
             .record(start.elapsed().as_secs_f64());
-        self.failed |= written.is_err();
-        written?;
+        self.failed |= write_result.is_err();
+        write_result?;
         let bytes = buffer.len() as u64;
         self.options.metrics.write_bytes.increment(bytes as f64);
         self.offset += bytes;
@@ -407,15 +407,15 @@ impl Wal {
         buffer.clear();
         buffer.shrink_to(BUFFER_RETAINED_BYTES);
         self.buffer = buffer;
-        let filled = self.fill_ahead(bytes);
-        self.failed |= filled.is_err();
-        filled
+        let fill_result = self.fill_ahead(bytes);
+        self.failed |= fill_result.is_err();
+        fill_result
     }
 
     /// Syncs a file and returns how long that took.
     fn sync_file(&mut self, file: &dyn DiskFile, path: &Path) -> Result<Duration, WalError> {
         let start = Instant::now();
-        let synced = file.sync_data().context("sync", path);
+        let result = file.sync_data().context("sync", path);
         let elapsed = start.elapsed();
         self.options
             .metrics
@@ -426,8 +426,8 @@ impl Wal {
             self.slow_sync_logged_at = Some(Instant::now());
             tracing::warn!(path = %path.display(), took = ?elapsed, expected_duration = ?SLOW_SYNC, "slow fdatasync");
         }
-        self.failed |= synced.is_err();
-        synced?;
+        self.failed |= result.is_err();
+        result?;
         Ok(elapsed)
     }
 }

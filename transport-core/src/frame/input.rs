@@ -49,11 +49,11 @@ impl Element<'_> {
         self
     }
 
-    /// Decodes the element into `into`, which must be an empty entry.
+    /// Decodes the element into `entry`, which must be empty.
     #[inline]
-    pub(super) fn decode_entry(self, into: &mut Entry) -> Result<(), FrameError> {
+    pub(super) fn decode_entry(self, entry: &mut Entry) -> Result<(), FrameError> {
         Ok(raftpb::decode_entry_into(
-            into,
+            entry,
             self.buffer,
             self.start,
             self.end,

@@ -1,4 +1,4 @@
-//! Framing for the `decode_message` stream. Each frame is a big-endian 64-bit length followed by the message.
+//! Framing for the `message` stream. Each frame is a big-endian 64-bit length followed by the message.
 //!
 //! etcd: rafthttp/message_codec.go.
 

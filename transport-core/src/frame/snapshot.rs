@@ -23,7 +23,7 @@ pub fn encode_envelope(message: &Message) -> Bytes {
 /// Decodes the message that precedes the database.
 #[derive(Debug)]
 pub struct EnvelopeDecoder {
-    messages: MessageDecoder,
+    decoder: MessageDecoder,
 }
 
 /// The decoded message, together with any database bytes that arrived with it.
@@ -41,28 +41,25 @@ impl EnvelopeDecoder {
     /// Creates a decoder that rejects messages larger than `limit` bytes. etcd's limit is [`ENVELOPE_BYTES_MAX`].
     pub fn new(limit: u64) -> Self {
         EnvelopeDecoder {
-            messages: MessageDecoder::with_limit(limit),
+            decoder: MessageDecoder::with_limit(limit),
         }
     }
 
     /// Adds a chunk of the body, and returns the envelope once the message is complete. All later chunks belong to the
     /// database.
     pub fn feed(&mut self, chunk: Bytes) -> Result<Option<Envelope>, FrameError> {
-        self.messages.feed(chunk);
-        let next = self.messages.next_sized()?;
+        self.decoder.feed(chunk);
+        let next = self.decoder.next_sized()?;
         Ok(next.map(|(message, length)| Envelope {
             message,
             message_bytes: length as u64,
-            database: self.messages.take_rest(),
+            database: self.decoder.take_rest(),
         }))
     }
 
     /// Returns the error to report if the body ends before the message is complete. The error messages match etcd's.
     pub fn finish(self) -> FrameError {
-        self.messages
-            .finish()
-            .err()
-            .unwrap_or(FrameError::Truncated)
+        self.decoder.finish().err().unwrap_or(FrameError::Truncated)
     }
 }
 
@@ -83,8 +80,8 @@ mod tests {
             let mut decoder = EnvelopeDecoder::new(ENVELOPE_BYTES_MAX);
             let mut chunks = body.chunks(step).map(Bytes::copy_from_slice);
             let envelope = loop {
-                if let Some(found) = decoder.feed(chunks.next().unwrap()).unwrap() {
-                    break found;
+                if let Some(envelope) = decoder.feed(chunks.next().unwrap()).unwrap() {
+                    break envelope;
                 }
             };
             assert_eq!(envelope.message, message);

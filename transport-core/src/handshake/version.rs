@@ -63,7 +63,11 @@ impl FromStr for Version {
 fn parse(text: &str) -> Option<Version> {
     let (text, metadata) = split(text, '+');
     let (triple, pre_release) = split(text, '-');
-    if ![metadata, pre_release].into_iter().flatten().all(is_dotted) {
+    if ![metadata, pre_release]
+        .into_iter()
+        .flatten()
+        .all(is_valid_suffix)
+    {
         return None;
     }
     let mut numbers = triple.split('.').map(parse_number);
@@ -85,7 +89,7 @@ fn parse_number(digits: &str) -> Option<u64> {
     u64::try_from(value).ok()
 }
 
-fn is_dotted(text: &str) -> bool {
+fn is_valid_suffix(text: &str) -> bool {
     text.split('.').all(|part| {
         !part.is_empty() && part.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
     })

@@ -257,7 +257,8 @@ mod tests {
 
     use super::*;
 
-    /// Reads a chunked body that arrives in pieces of `step` bytes. Returns its data and how it ended.
+    /// Reads a chunked body that arrives `step` bytes at a time. Returns its data, and either an error or whether the
+    /// body was complete.
     fn read(bytes: &[u8], step: usize) -> (Vec<u8>, Result<bool, HttpError>) {
         let mut reader = BodyReader::new(BodyLength::Chunked);
         let mut buffer = BytesMut::new();
@@ -324,7 +325,7 @@ mod tests {
 
     #[test]
     fn malformed_chunks_are_errors() {
-        for bad in [
+        for malformed in [
             "\r\n",
             "g\r\n",
             "-1\r\n",
@@ -336,7 +337,11 @@ mod tests {
             "11111111111111111\r\n",
             "1;x\n",
         ] {
-            assert_eq!(read(bad.as_bytes(), 1).1, Err(HttpError::Chunk), "{bad:?}");
+            assert_eq!(
+                read(malformed.as_bytes(), 1).1,
+                Err(HttpError::Chunk),
+                "{malformed:?}"
+            );
         }
         let long = format!("1;{}", "x".repeat(HEAD_BYTES_MAX + 1));
         assert_eq!(read(long.as_bytes(), 7).1, Err(HttpError::ChunkLines));

@@ -207,8 +207,8 @@ mod tests {
             parse_head(text).unwrap().unwrap().length,
             BodyLength::Exactly(3)
         );
-        let endless = format!("HTTP/1.1 200 OK\r\nX: {}", "x".repeat(HEAD_BYTES_MAX));
-        assert_eq!(parse_head(&endless), Err(HttpError::HeadTooLong));
+        let oversized_head = format!("HTTP/1.1 200 OK\r\nX: {}", "x".repeat(HEAD_BYTES_MAX));
+        assert_eq!(parse_head(&oversized_head), Err(HttpError::HeadTooLong));
         let many_headers = "A: b\r\n".repeat(HEADERS_MAX + 1);
         assert_eq!(
             parse_head(&format!("HTTP/1.1 200 OK\r\n{many_headers}\r\n")),

@@ -1,16 +1,16 @@
-//! Memory limits for lanes: per-lane limits, and a process-wide limit shared by all bulk queues.
+//! Memory limits for priority queues: per-queue limits, and a process-wide limit shared by all bulk queues.
 
 use std::sync::{
     Arc,
     atomic::{AtomicUsize, Ordering},
 };
 
-/// Default size limit for a lane's control queue, in bytes. At about 250 bytes per control message, the queue holds
-/// four times as many messages as etcd's.
+/// Default size limit for a control queue, in bytes. At about 250 bytes per control message, the queue holds four times
+/// as many messages as etcd's.
 pub const CONTROL_BYTES: usize = 4 << 20;
 
-/// Default size limit for a lane's bulk queue, in bytes. This is 64 ms of traffic at 1 GB/s. For comparison, Raft's own
-/// flow control allows 512 in-flight appends of 1 MiB per follower.
+/// Default size limit for a bulk queue, in bytes. This is 64 ms of traffic at 1 GB/s. For comparison, Raft's own flow
+/// control allows 512 in-flight appends of 1 MiB per follower.
 pub const BULK_BYTES: usize = 64 << 20;
 
 /// Default size limit, in bytes, for the bulk queue of the pipeline, which sends one POST per message. The limit is
@@ -20,7 +20,7 @@ pub const PIPELINE_BYTES: usize = 16 << 20;
 /// Default limit on the combined size of all bulk queues in a process, in bytes.
 pub const PROCESS_BYTES: usize = 512 << 20;
 
-/// The limits of one lane.
+/// The limits of one priority queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget {
     /// Maximum size of the control queue, in bytes.
@@ -38,7 +38,7 @@ impl Default for Budget {
     }
 }
 
-/// A memory budget shared by several lanes. Clones refer to the same budget.
+/// A memory budget shared by several priority queues. Clones refer to the same budget.
 #[derive(Clone, Debug)]
 pub struct SharedBudget(Arc<BudgetState>);
 

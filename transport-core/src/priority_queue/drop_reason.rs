@@ -6,9 +6,9 @@ use std::fmt;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum DropReason {
-    /// The lane's control queue is full.
+    /// The control queue is full.
     ControlFull,
-    /// The lane's bulk queue is full.
+    /// The bulk queue is full.
     BulkFull,
     /// The process-wide budget for bulk queues is exhausted.
     ProcessFull,

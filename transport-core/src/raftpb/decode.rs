@@ -344,11 +344,11 @@ mod tests {
 
     #[test]
     fn the_number_of_empty_entries_is_bounded_by_the_message_length() {
-        let few = Bytes::from(b"\x3a\x00".repeat(64));
-        assert_eq!(decode_message(few).unwrap().entries.len(), 64);
-        let many = Bytes::from(b"\x3a\x00".repeat(1000));
+        let few_entries = Bytes::from(b"\x3a\x00".repeat(64));
+        assert_eq!(decode_message(few_entries).unwrap().entries.len(), 64);
+        let many_entries = Bytes::from(b"\x3a\x00".repeat(1000));
         assert_eq!(
-            decode_message(many),
+            decode_message(many_entries),
             Err(DecodeError::TooManyEntries {
                 count: 1000,
                 bytes: 2000

@@ -226,11 +226,11 @@ impl EntryCache {
     fn encode(&mut self, entry: &Entry) {
         let length = entry_len(entry);
         let is_referenced = entry.data.len() >= REFERENCE_BYTES_MIN;
-        let needed = 8 + length - if is_referenced { entry.data.len() } else { 0 };
-        if self.buffer.capacity() - self.buffer.len() < needed {
+        let needed_bytes = 8 + length - if is_referenced { entry.data.len() } else { 0 };
+        if self.buffer.capacity() - self.buffer.len() < needed_bytes {
             self.close_run(Bytes::new());
             let (min, max) = CHUNK_BYTES.into_inner();
-            self.buffer = BytesMut::with_capacity(self.bytes.clamp(min, max).max(needed));
+            self.buffer = BytesMut::with_capacity(self.bytes.clamp(min, max).max(needed_bytes));
         }
         let start = self.buffer.len();
         let mut open_run = OpenRun {
@@ -239,7 +239,7 @@ impl EntryCache {
         };
         encode_prefixed_entry(entry, &mut open_run);
         let payload = open_run.payload;
-        debug_assert_eq!(self.buffer.len() - start, needed);
+        debug_assert_eq!(self.buffer.len() - start, needed_bytes);
         self.entries.push_back(CachedEntry {
             term: entry.term,
             entry_type: entry.entry_type,

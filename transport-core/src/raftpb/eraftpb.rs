@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use prost::Message as _;
 use protobuf::{Message as _, ProtobufEnum};
-use raft::eraftpb as theirs;
+use raft::eraftpb as raft_rs;
 
 use super::{
     ConfChange, ConfChangeType, ConfState, Entry, HardState, Message, MessageType, Snapshot,
@@ -50,14 +50,14 @@ pub enum UnsupportedField {
 ///
 /// raft-rs numbers the change types differently: etcd's peer URL update (2) would demote a voter. An update is
 /// therefore converted to a change for node ID 0, which raft-rs ignores.
-pub fn conf_change_to_raft(change: &ConfChange) -> Option<theirs::ConfChange> {
+pub fn conf_change_to_raft(change: &ConfChange) -> Option<raft_rs::ConfChange> {
     let (kind, node_id) = match change.kind()? {
-        ConfChangeType::AddNode => (theirs::ConfChangeType::AddNode, change.node_id),
-        ConfChangeType::RemoveNode => (theirs::ConfChangeType::RemoveNode, change.node_id),
-        ConfChangeType::AddLearnerNode => (theirs::ConfChangeType::AddLearnerNode, change.node_id),
-        ConfChangeType::UpdateNode => (theirs::ConfChangeType::AddNode, 0),
+        ConfChangeType::AddNode => (raft_rs::ConfChangeType::AddNode, change.node_id),
+        ConfChangeType::RemoveNode => (raft_rs::ConfChangeType::RemoveNode, change.node_id),
+        ConfChangeType::AddLearnerNode => (raft_rs::ConfChangeType::AddLearnerNode, change.node_id),
+        ConfChangeType::UpdateNode => (raft_rs::ConfChangeType::AddNode, 0),
     };
-    Some(theirs::ConfChange {
+    Some(raft_rs::ConfChange {
         change_type: kind,
         node_id,
         id: change.id,
@@ -72,7 +72,7 @@ impl Message {
     ///
     /// Unlike `try_from`, this keeps a vote's `commit_term`, which raft-rs needs to elect a leader after an interrupted
     /// membership change. It is stored in `reject_hint`, which votes do not use, so any member can read the vote.
-    pub fn from_raft_rs(message: theirs::Message) -> Message {
+    pub fn from_raft_rs(message: raft_rs::Message) -> Message {
         if unsupported_field(&message).is_none() && message.deprecated_priority == 0 {
             let term = message.commit_term;
             let mut common = common_fields(message);
@@ -109,10 +109,10 @@ struct RaftRsEntryFields {
 
 /// Unwraps a wrapped message. Returns `None` if it is malformed or its type does not exist in raft-rs.
 #[cold]
-fn unwrap_message(wrapper: Message) -> Option<theirs::Message> {
+fn unwrap_message(wrapper: Message) -> Option<raft_rs::Message> {
     let common = wrapped::common_fields(&wrapper).ok();
     let mut message =
-        theirs::Message::try_from(common.filter(|common| !common.is_wrapped())?).ok()?;
+        raft_rs::Message::try_from(common.filter(|common| !common.is_wrapped())?).ok()?;
     let extra = RaftRsFields::decode(wrapper.context).ok()?;
     message.request_snapshot = extra.request_snapshot;
     message.deprecated_priority = extra.deprecated_priority;
@@ -124,7 +124,7 @@ fn unwrap_message(wrapper: Message) -> Option<theirs::Message> {
     Some(message)
 }
 
-impl TryFrom<Message> for theirs::Message {
+impl TryFrom<Message> for raft_rs::Message {
     type Error = UnknownEnum;
 
     fn try_from(mut message: Message) -> Result<Self, UnknownEnum> {
@@ -134,13 +134,13 @@ impl TryFrom<Message> for theirs::Message {
         }
         let commit_term = commit_term::take(&mut message);
         let entries = message.entries.into_iter().map(TryInto::try_into);
-        let entries: Vec<theirs::Entry> = entries.collect::<Result<_, _>>()?;
+        let entries: Vec<raft_rs::Entry> = entries.collect::<Result<_, _>>()?;
         // raft-rs treats even an empty snapshot as present, so remove it from messages of other types.
         let is_snapshot = message.msg_type == MessageType::Snapshot as i32;
         let snapshot = message.snapshot.filter(|s| is_snapshot || !s.is_empty());
-        Ok(theirs::Message {
+        Ok(raft_rs::Message {
             // Types up to 18 have the same numbers in both crates. raft-rs does not have the others.
-            msg_type: theirs::MessageType::from_i32(message.msg_type)
+            msg_type: raft_rs::MessageType::from_i32(message.msg_type)
                 .ok_or(UnknownEnum::MessageType(message.msg_type))?,
             to: message.to,
             from: message.from,
@@ -150,7 +150,7 @@ impl TryFrom<Message> for theirs::Message {
             entries: entries.into(),
             commit: message.commit,
             commit_term,
-            snapshot: snapshot.map(|s| theirs::Snapshot::from(*s)).into(),
+            snapshot: snapshot.map(|s| raft_rs::Snapshot::from(*s)).into(),
             reject: message.reject,
             reject_hint: message.reject_hint,
             context: message.context,
@@ -159,10 +159,10 @@ impl TryFrom<Message> for theirs::Message {
     }
 }
 
-impl TryFrom<theirs::Message> for Message {
+impl TryFrom<raft_rs::Message> for Message {
     type Error = UnsupportedField;
 
-    fn try_from(message: theirs::Message) -> Result<Self, UnsupportedField> {
+    fn try_from(message: raft_rs::Message) -> Result<Self, UnsupportedField> {
         match unsupported_field(&message) {
             Some(field) => Err(field),
             None => Ok(common_fields(message)),
@@ -170,7 +170,7 @@ impl TryFrom<theirs::Message> for Message {
     }
 }
 
-fn unsupported_field(message: &theirs::Message) -> Option<UnsupportedField> {
+fn unsupported_field(message: &raft_rs::Message) -> Option<UnsupportedField> {
     if message.priority != 0 {
         return Some(UnsupportedField::Priority(message.priority));
     }
@@ -182,7 +182,7 @@ fn unsupported_field(message: &theirs::Message) -> Option<UnsupportedField> {
 }
 
 /// Converts the fields that raft-rs and etcd have in common.
-fn common_fields(mut message: theirs::Message) -> Message {
+fn common_fields(mut message: raft_rs::Message) -> Message {
     let entries = message.take_entries().into_vec().into_iter();
     Message {
         msg_type: message.get_msg_type() as i32,
@@ -202,7 +202,7 @@ fn common_fields(mut message: theirs::Message) -> Message {
     }
 }
 
-fn common_entry_fields(mut entry: theirs::Entry) -> Entry {
+fn common_entry_fields(mut entry: raft_rs::Entry) -> Entry {
     Entry {
         entry_type: entry.get_entry_type() as i32,
         term: entry.term,
@@ -211,12 +211,12 @@ fn common_entry_fields(mut entry: theirs::Entry) -> Entry {
     }
 }
 
-impl TryFrom<Entry> for theirs::Entry {
+impl TryFrom<Entry> for raft_rs::Entry {
     type Error = UnknownEnum;
 
     fn try_from(entry: Entry) -> Result<Self, UnknownEnum> {
-        Ok(theirs::Entry {
-            entry_type: theirs::EntryType::from_i32(entry.entry_type)
+        Ok(raft_rs::Entry {
+            entry_type: raft_rs::EntryType::from_i32(entry.entry_type)
                 .ok_or(UnknownEnum::EntryType(entry.entry_type))?,
             term: entry.term,
             index: entry.index,
@@ -226,10 +226,10 @@ impl TryFrom<Entry> for theirs::Entry {
     }
 }
 
-impl TryFrom<theirs::Entry> for Entry {
+impl TryFrom<raft_rs::Entry> for Entry {
     type Error = UnsupportedField;
 
-    fn try_from(entry: theirs::Entry) -> Result<Self, UnsupportedField> {
+    fn try_from(entry: raft_rs::Entry) -> Result<Self, UnsupportedField> {
         if !entry.context.is_empty() {
             return Err(UnsupportedField::EntryContext);
         }
@@ -237,18 +237,21 @@ impl TryFrom<theirs::Entry> for Entry {
     }
 }
 
-impl From<Snapshot> for theirs::Snapshot {
+impl From<Snapshot> for raft_rs::Snapshot {
     fn from(snapshot: Snapshot) -> Self {
-        theirs::Snapshot {
+        raft_rs::Snapshot {
             data: snapshot.data,
-            metadata: snapshot.metadata.map(theirs::SnapshotMetadata::from).into(),
+            metadata: snapshot
+                .metadata
+                .map(raft_rs::SnapshotMetadata::from)
+                .into(),
             ..Default::default()
         }
     }
 }
 
-impl From<theirs::Snapshot> for Snapshot {
-    fn from(mut snapshot: theirs::Snapshot) -> Self {
+impl From<raft_rs::Snapshot> for Snapshot {
+    fn from(mut snapshot: raft_rs::Snapshot) -> Self {
         Snapshot {
             data: snapshot.take_data(),
             metadata: snapshot
@@ -258,10 +261,10 @@ impl From<theirs::Snapshot> for Snapshot {
     }
 }
 
-impl From<SnapshotMetadata> for theirs::SnapshotMetadata {
+impl From<SnapshotMetadata> for raft_rs::SnapshotMetadata {
     fn from(metadata: SnapshotMetadata) -> Self {
-        theirs::SnapshotMetadata {
-            conf_state: metadata.conf_state.map(theirs::ConfState::from).into(),
+        raft_rs::SnapshotMetadata {
+            conf_state: metadata.conf_state.map(raft_rs::ConfState::from).into(),
             index: metadata.index,
             term: metadata.term,
             ..Default::default()
@@ -269,8 +272,8 @@ impl From<SnapshotMetadata> for theirs::SnapshotMetadata {
     }
 }
 
-impl From<theirs::SnapshotMetadata> for SnapshotMetadata {
-    fn from(mut metadata: theirs::SnapshotMetadata) -> Self {
+impl From<raft_rs::SnapshotMetadata> for SnapshotMetadata {
+    fn from(mut metadata: raft_rs::SnapshotMetadata) -> Self {
         SnapshotMetadata {
             conf_state: (metadata.has_conf_state()).then(|| metadata.take_conf_state().into()),
             index: metadata.index,
@@ -279,9 +282,9 @@ impl From<theirs::SnapshotMetadata> for SnapshotMetadata {
     }
 }
 
-impl From<ConfState> for theirs::ConfState {
+impl From<ConfState> for raft_rs::ConfState {
     fn from(state: ConfState) -> Self {
-        theirs::ConfState {
+        raft_rs::ConfState {
             voters: state.voters,
             learners: state.learners,
             voters_outgoing: state.voters_outgoing,
@@ -292,8 +295,8 @@ impl From<ConfState> for theirs::ConfState {
     }
 }
 
-impl From<theirs::ConfState> for ConfState {
-    fn from(state: theirs::ConfState) -> Self {
+impl From<raft_rs::ConfState> for ConfState {
+    fn from(state: raft_rs::ConfState) -> Self {
         ConfState {
             voters: state.voters,
             learners: state.learners,
@@ -304,9 +307,9 @@ impl From<theirs::ConfState> for ConfState {
     }
 }
 
-impl From<HardState> for theirs::HardState {
+impl From<HardState> for raft_rs::HardState {
     fn from(state: HardState) -> Self {
-        theirs::HardState {
+        raft_rs::HardState {
             term: state.term,
             vote: state.vote,
             commit: state.commit,
@@ -315,8 +318,8 @@ impl From<HardState> for theirs::HardState {
     }
 }
 
-impl From<theirs::HardState> for HardState {
-    fn from(state: theirs::HardState) -> Self {
+impl From<raft_rs::HardState> for HardState {
+    fn from(state: raft_rs::HardState) -> Self {
         HardState {
             term: state.term,
             vote: state.vote,

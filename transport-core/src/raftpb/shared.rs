@@ -17,12 +17,12 @@ use super::{
 /// a full message is encoded, these prefixes are replaced with protobuf field headers.
 #[derive(Clone, Debug)]
 pub struct SharedEntries {
-    first: Bytes,
-    /// The buffers that follow `first`. Usually there are none.
-    others: Box<[Bytes]>,
+    first_chunk: Bytes,
+    /// The buffers that follow `first_chunk`. Usually there are none.
+    remaining_chunks: Box<[Bytes]>,
     count: u32,
     /// Size of the entries when encoded in a full message, in bytes.
-    nested: u32,
+    nested_bytes: u32,
 }
 
 impl SharedEntries {
@@ -36,10 +36,10 @@ impl SharedEntries {
             chunk
         });
         Some(SharedEntries {
-            first: chunks.next()?,
-            others: chunks.collect(),
+            first_chunk: chunks.next()?,
+            remaining_chunks: chunks.collect(),
             count: count.try_into().ok()?,
-            nested: nested.try_into().ok()?,
+            nested_bytes: nested.try_into().ok()?,
         })
     }
 
@@ -55,7 +55,7 @@ impl SharedEntries {
     }
 
     fn chunks(&self) -> impl Iterator<Item = &Bytes> {
-        std::iter::once(&self.first).chain(&self.others)
+        std::iter::once(&self.first_chunk).chain(&self.remaining_chunks)
     }
 }
 
@@ -63,7 +63,7 @@ impl MessageEntries for SharedEntries {
     fn lengths(&self) -> EntryLengths {
         let mut lengths = EntryLengths {
             count: self.len(),
-            nested: self.nested as usize,
+            nested: self.nested_bytes as usize,
             ..EntryLengths::default()
         };
         for chunk in self.chunks() {
@@ -112,7 +112,7 @@ pub fn shared_len(message: &Message, entries: &SharedEntries) -> usize {
         message.entries.is_empty(),
         "the message has entries of its own"
     );
-    message_len(message, entries.nested as usize)
+    message_len(message, entries.nested_bytes as usize)
 }
 
 /// Like [`encode_message`](super::encode_message), but takes the entries from `entries`. The message's own entry list

@@ -33,7 +33,7 @@ impl Message {
         let bytes = bytes.into();
         let mut common = decode_message(bytes.clone())?;
         let is_lossless = (0..=LAST_COMMON_TYPE).contains(&common.msg_type)
-            && Part::Message.is_common(Reader::new(&bytes, 0, bytes.len()))?;
+            && Part::Message.has_only_common_fields(Reader::new(&bytes, 0, bytes.len()))?;
         if !is_lossless {
             return Ok(wrap(&common, bytes));
         }
@@ -126,7 +126,7 @@ enum Part {
 impl Part {
     /// Whether every field is known to etcd, or is `commit_term` or `sync_log`. raft-rs omits fields that are zero or
     /// empty.
-    fn is_common(self, mut fields: Reader<'_>) -> Result<bool, DecodeError> {
+    fn has_only_common_fields(self, mut fields: Reader<'_>) -> Result<bool, DecodeError> {
         while let Some(key) = fields.key()? {
             let nested = match (self, key >> 3) {
                 (Part::Message, 7) => Part::Entry,
@@ -142,7 +142,7 @@ impl Part {
                 }
                 _ => return Ok(false),
             };
-            if !nested.is_common(fields.nested()?)? {
+            if !nested.has_only_common_fields(fields.nested()?)? {
                 return Ok(false);
             }
         }

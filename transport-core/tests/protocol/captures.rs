@@ -197,7 +197,7 @@ fn frame_tags(body: &[u8]) -> Vec<u8> {
 
 #[test]
 fn append_streams_of_all_etcd_versions_round_trip() {
-    for (name, heartbeats, entries) in [
+    for (name, heartbeat_count, entry_count) in [
         ("msgapp-from-3.4.23.http", 8, 10),
         ("msgapp-from-3.5.1.http", 8, 1),
         ("msgapp-from-3.6.16.http", 7, 56),
@@ -210,13 +210,13 @@ fn append_streams_of_all_etcd_versions_round_trip() {
         }
         let (link_heartbeats, appends): (Vec<_>, Vec<_>) =
             messages.iter().partition(|m| m.is_link_heartbeat());
-        assert_eq!(link_heartbeats.len(), heartbeats, "{name}");
+        assert_eq!(link_heartbeats.len(), heartbeat_count, "{name}");
         let indexes: Vec<u64> = appends
             .iter()
             .flat_map(|m| &m.entries)
             .map(|e| e.index)
             .collect();
-        assert_eq!(indexes.len(), entries, "{name}");
+        assert_eq!(indexes.len(), entry_count, "{name}");
         assert!(indexes.is_sorted_by(|a, b| a + 1 == *b), "{name}: no gap");
         for append in &appends {
             let first_index = append.entries.first().map(|e| e.index);
@@ -263,8 +263,8 @@ impl ValidAppend for Message {
 }
 
 fn posts(name: &str) -> impl Iterator<Item = CapturedMessage> {
-    let found = captured_messages(name).into_iter();
-    found.filter(|e| e.start_line.starts_with("POST /raft "))
+    let messages = captured_messages(name).into_iter();
+    messages.filter(|e| e.start_line.starts_with("POST /raft "))
 }
 
 #[test]
@@ -300,7 +300,7 @@ fn pipeline_posts_of_all_etcd_versions_round_trip() {
 
 #[test]
 fn snapshot_posts_of_all_etcd_versions_round_trip() {
-    for (name, message_bytes, index, count, database) in [
+    for (name, message_bytes, index, member_count, database_bytes) in [
         ("snapshot-post-head-3.5.1.http", 8117, 7207, 2, 0),
         ("snapshot-post-head-3.6.16.http", 9953, 100, 4, 1973),
         ("snapshot-post-head-3.7.3.http", 9943, 100, 4, 1984),
@@ -310,13 +310,17 @@ fn snapshot_posts_of_all_etcd_versions_round_trip() {
             let mut decoder = snapshot::EnvelopeDecoder::new(snapshot::ENVELOPE_BYTES_MAX);
             let mut remaining_chunks = chunks(&post.body, sizes);
             let envelope = loop {
-                if let Some(found) = decoder.feed(remaining_chunks.next().unwrap()).unwrap() {
-                    break found;
+                if let Some(envelope) = decoder.feed(remaining_chunks.next().unwrap()).unwrap() {
+                    break envelope;
                 }
             };
             assert_eq!(envelope.message_bytes, message_bytes, "{name}");
             let rest = envelope.database.into_iter().chain(remaining_chunks);
-            assert_eq!(rest.map(|b| b.len()).sum::<usize>(), database, "{name}");
+            assert_eq!(
+                rest.map(|b| b.len()).sum::<usize>(),
+                database_bytes,
+                "{name}"
+            );
             let message = envelope.message;
             assert_eq!(message.kind(), Some(MessageType::Snapshot));
             let snapshot = message.snapshot.as_ref().unwrap();
@@ -324,7 +328,7 @@ fn snapshot_posts_of_all_etcd_versions_round_trip() {
             assert_eq!(metadata.index, index, "{name}");
             let state = metadata.conf_state.as_ref().unwrap();
             let members = [&state.voters[..], &state.learners].concat();
-            assert_eq!(members.len(), count, "{name}");
+            assert_eq!(members.len(), member_count, "{name}");
             assert!(members.contains(&message.to), "{name}");
             assert!(snapshot.data.starts_with(b"{\"Root\":"), "{name}");
 
@@ -339,7 +343,7 @@ fn snapshot_posts_of_all_etcd_versions_round_trip() {
 
 #[test]
 fn responses_of_all_etcd_versions_are_interpreted() {
-    for (name, delivered) in [
+    for (name, delivered_count) in [
         ("pipeline-answers-from-3.5.1.http", 5),
         ("pipeline-answer-3.6.16.http", 1),
         ("pipeline-answer-3.7.3.http", 1),
@@ -359,7 +363,7 @@ fn responses_of_all_etcd_versions_are_interpreted() {
             PostVerdict::read(status, &response.body)
         });
         let count = verdicts.filter(|v| *v == PostVerdict::Delivered).count();
-        assert_eq!(count, delivered, "{name}");
+        assert_eq!(count, delivered_count, "{name}");
     }
     for name in ["message-from-3.4.23.http", "msgapp-from-3.7.3.http"] {
         let response = captured_messages(name).remove(0);

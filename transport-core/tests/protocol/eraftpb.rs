@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use raft::eraftpb as theirs;
+use raft::eraftpb as raft_rs;
 use transport_core::raftpb::*;
 
 use crate::support::{entry, message, snapshot};
@@ -16,7 +16,7 @@ proptest! {
         }
         let is_snapshot = message.msg_type == MessageType::Snapshot as i32;
         message.snapshot = message.snapshot.filter(|s| is_snapshot || !s.is_empty());
-        let converted = theirs::Message::try_from(message.clone()).unwrap();
+        let converted = raft_rs::Message::try_from(message.clone()).unwrap();
         prop_assert_eq!(converted.get_msg_type() as i32, message.msg_type);
         prop_assert_eq!(converted.get_entries().len(), message.entries.len());
         prop_assert_eq!(converted.has_snapshot(), message.snapshot.is_some());
@@ -26,9 +26,9 @@ proptest! {
     #[test]
     fn entries_and_snapshots_round_trip(mut entry in entry(), snapshot in snapshot()) {
         entry.entry_type = entry.entry_type.rem_euclid(3);
-        let converted = theirs::Entry::try_from(entry.clone()).unwrap();
+        let converted = raft_rs::Entry::try_from(entry.clone()).unwrap();
         prop_assert_eq!(Entry::try_from(converted), Ok(entry));
-        let converted = theirs::Snapshot::from(snapshot.clone());
+        let converted = raft_rs::Snapshot::from(snapshot.clone());
         prop_assert_eq!(Snapshot::from(converted), snapshot);
     }
 }
@@ -40,7 +40,7 @@ fn hard_states_round_trip() {
         vote: 7,
         commit: 9,
     };
-    let converted = theirs::HardState::from(state);
+    let converted = raft_rs::HardState::from(state);
     assert_eq!(
         (converted.term, converted.vote, converted.commit),
         (3, 7, 9)
@@ -61,7 +61,7 @@ fn payloads_are_moved_not_copied() {
         context: context.clone(),
         ..Message::default()
     };
-    let converted = theirs::Message::try_from(message).unwrap();
+    let converted = raft_rs::Message::try_from(message).unwrap();
     assert_eq!(converted.get_entries()[0].data.as_ptr(), data.as_ptr());
     assert_eq!(converted.context.as_ptr(), context.as_ptr());
     let round_tripped = Message::try_from(converted).unwrap();
@@ -76,7 +76,7 @@ fn types_missing_from_raft_rs_are_rejected_instead_of_read_as_zero() {
             msg_type: number,
             ..Message::default()
         };
-        let result = theirs::Message::try_from(message);
+        let result = raft_rs::Message::try_from(message);
         assert_eq!(result, Err(UnknownEnum::MessageType(number)));
     }
     let unknown_entry = Entry {
@@ -89,41 +89,41 @@ fn types_missing_from_raft_rs_are_rejected_instead_of_read_as_zero() {
         ..Message::default()
     };
     assert_eq!(
-        theirs::Entry::try_from(unknown_entry),
+        raft_rs::Entry::try_from(unknown_entry),
         Err(UnknownEnum::EntryType(3))
     );
     assert_eq!(
-        theirs::Message::try_from(message),
+        raft_rs::Message::try_from(message),
         Err(UnknownEnum::EntryType(3))
     );
 }
 
 #[test]
 fn fields_that_only_raft_rs_has_are_rejected() {
-    let entry = theirs::Entry {
+    let entry = raft_rs::Entry {
         context: Bytes::from_static(b"lost"),
         ..Default::default()
     };
-    let message = theirs::Message::default;
+    let message = raft_rs::Message::default;
     let expected = UnsupportedField::EntryContext;
     assert_eq!(Entry::try_from(entry.clone()), Err(expected));
     for (message, expected) in [
         (
-            theirs::Message {
-                entries: vec![theirs::Entry::default(), entry].into(),
+            raft_rs::Message {
+                entries: vec![raft_rs::Entry::default(), entry].into(),
                 ..message()
             },
             expected,
         ),
         (
-            theirs::Message {
+            raft_rs::Message {
                 request_snapshot: 5,
                 ..message()
             },
             UnsupportedField::RequestSnapshot(5),
         ),
         (
-            theirs::Message {
+            raft_rs::Message {
                 priority: -7,
                 ..message()
             },
@@ -136,12 +136,12 @@ fn fields_that_only_raft_rs_has_are_rejected() {
 
 #[test]
 fn raft_rs_hint_fields_are_dropped() {
-    let entry = theirs::Entry {
+    let entry = raft_rs::Entry {
         term: 1,
         sync_log: true,
         ..Default::default()
     };
-    let message = theirs::Message {
+    let message = raft_rs::Message {
         to: 2,
         entries: vec![entry].into(),
         commit_term: 6,
@@ -166,7 +166,7 @@ fn an_empty_snapshot_converts_to_none_except_in_snapshot_messages() {
         ..Message::default()
     };
     let has_snapshot = |kind| {
-        theirs::Message::try_from(message(kind))
+        raft_rs::Message::try_from(message(kind))
             .unwrap()
             .has_snapshot()
     };
@@ -182,7 +182,7 @@ fn configuration_changes_are_renumbered() {
         node_id: 7,
         context: Bytes::from_static(b"{}"),
     };
-    use theirs::ConfChangeType as T;
+    use raft_rs::ConfChangeType as T;
     for (number, kind, node_id) in [
         (0, T::AddNode, 7),
         (1, T::RemoveNode, 7),
@@ -200,14 +200,14 @@ fn configuration_changes_are_renumbered() {
 #[test]
 fn a_vote_keeps_its_commit_term_and_remains_an_ordinary_vote() {
     use protobuf::Message as _;
-    use theirs::MessageType::*;
+    use raft_rs::MessageType::*;
     for msg_type in [
         MsgRequestVote,
         MsgRequestVoteResponse,
         MsgRequestPreVote,
         MsgRequestPreVoteResponse,
     ] {
-        let vote = theirs::Message {
+        let vote = raft_rs::Message {
             msg_type,
             term: 7,
             commit: 9,
@@ -221,24 +221,27 @@ fn a_vote_keeps_its_commit_term_and_remains_an_ordinary_vote() {
         );
         assert_eq!(Message::try_from(vote.clone()), Ok(converted));
 
-        let wrapped = theirs::Message {
+        let wrapped = raft_rs::Message {
             priority: 1,
             ..vote.clone()
         };
-        let with_hint = theirs::Message {
+        let with_hint = raft_rs::Message {
             commit_term: 0,
             reject_hint: 6,
             ..vote.clone()
         };
-        for sent in [vote, wrapped, with_hint] {
-            let converted = Message::from_raft_rs(sent.clone());
+        for original in [vote, wrapped, with_hint] {
+            let converted = Message::from_raft_rs(original.clone());
             assert_eq!(
-                Message::from_raft_rs_bytes(sent.write_to_bytes().unwrap()).unwrap(),
+                Message::from_raft_rs_bytes(original.write_to_bytes().unwrap()).unwrap(),
                 converted
             );
             let bytes = converted.clone().into_raft_rs_bytes().unwrap();
-            assert_eq!(theirs::Message::parse_from_bytes(&bytes).unwrap(), sent);
-            assert_eq!(converted.try_into(), Ok(sent));
+            assert_eq!(
+                raft_rs::Message::parse_from_bytes(&bytes).unwrap(),
+                original
+            );
+            assert_eq!(converted.try_into(), Ok(original));
         }
     }
 }

@@ -228,19 +228,21 @@ fn the_append_stream_differs_from_etcd_only_by_omitting_zero_types() {
 /// etcd has no test for this.
 #[test]
 fn encoder_state_is_reset_for_each_connection() {
-    let [_, _, abc, ..] = append_stream();
+    let [_, _, abc_append, ..] = append_stream();
     let mut buf = BytesMut::new();
-    MsgAppEncoder::new().encode(&abc, &mut buf).unwrap();
+    MsgAppEncoder::new().encode(&abc_append, &mut buf).unwrap();
     assert_eq!(buf[0], 2, "nothing to continue from");
-    let origin = Message {
+    let first_append = Message {
         term: 0,
         log_term: 0,
         index: 0,
         entries: Vec::new(),
-        ..abc
+        ..abc_append
     };
     let mut buf = BytesMut::new();
-    MsgAppEncoder::new().encode(&origin, &mut buf).unwrap();
+    MsgAppEncoder::new()
+        .encode(&first_append, &mut buf)
+        .unwrap();
     assert_eq!(buf[0], 1, "a fresh stream stands at term 0, index 0");
 }
 

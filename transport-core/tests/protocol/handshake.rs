@@ -35,9 +35,9 @@ fn a_captured_stream_request_is_accepted_and_matches_the_generated_one() {
         ("stream-request-3.7.3.http", Version::new(3, 7, 3)),
     ] {
         let request = captured_messages(name).remove(0);
-        let captured = Headers::new(&request.headers);
-        let to: MemberId = captured.raft_to().unwrap().parse().unwrap();
-        let cluster: ClusterId = captured.cluster_id().unwrap().parse().unwrap();
+        let captured_headers = Headers::new(&request.headers);
+        let to: MemberId = captured_headers.raft_to().unwrap().parse().unwrap();
+        let cluster: ClusterId = captured_headers.cluster_id().unwrap().parse().unwrap();
         let path = request.start_line.split(' ').nth(1).unwrap();
 
         struct AllPeers;
@@ -53,10 +53,10 @@ fn a_captured_stream_request_is_accepted_and_matches_the_generated_one() {
         let accepted = check_stream(&local, &Method::GET, path, &request.headers, &AllPeers);
         let accepted = accepted.unwrap();
         assert_eq!(accepted.kind, StreamKind::MsgAppV2);
-        assert_eq!(Some(accepted.from), captured.server_from());
+        assert_eq!(Some(accepted.from), captured_headers.server_from());
 
         let mut dialer = Identity::new(accepted.from, cluster, version);
-        dialer.peer_urls = captured.peer_urls();
+        dialer.peer_urls = captured_headers.peer_urls();
         let generated = dialer.request_headers(Some(to));
         let mut expected = request.headers.clone();
         for name in ["host", "user-agent", "accept-encoding"] {
@@ -76,16 +76,16 @@ fn captured_posts_are_accepted_with_their_introduction() {
         "probing-3.7.3.http",
     ] {
         for request in captured_messages(name) {
-            let mut words = request.start_line.split(' ');
-            if words.next() != Some("POST") || words.next() == Some(PROBING_PATH) {
+            let mut parts = request.start_line.split(' ');
+            if parts.next() != Some("POST") || parts.next() == Some(PROBING_PATH) {
                 continue;
             }
-            let captured = Headers::new(&request.headers);
-            let cluster = captured.cluster_id().unwrap().parse().unwrap();
+            let captured_headers = Headers::new(&request.headers);
+            let cluster = captured_headers.cluster_id().unwrap().parse().unwrap();
             let local = Identity::new(LOCAL, cluster, Version::new(3, 6, 0));
             let introduction = check_post(&local, &Method::POST, &request.headers).unwrap();
             let introduction = introduction.unwrap();
-            assert_eq!(Some(introduction.id), captured.server_from());
+            assert_eq!(Some(introduction.id), captured_headers.server_from());
             assert_eq!(introduction.urls.len(), 1);
         }
     }

@@ -20,7 +20,7 @@ fn chunk_sizes() -> impl Strategy<Value = Vec<usize>> {
 /// Random bytes that often look like messages.
 fn message_like_bytes() -> impl Strategy<Value = Bytes> {
     let noise = vec(any::<u8>(), 0..200).prop_map(Bytes::from);
-    let small = vec(
+    let small_values = vec(
         prop_oneof![0u8..16, Just(0x3a), Just(0x4a), Just(0x62)],
         0..200,
     );
@@ -41,7 +41,7 @@ fn message_like_bytes() -> impl Strategy<Value = Bytes> {
         }
         Bytes::from(bytes)
     });
-    prop_oneof![noise, small.prop_map(Bytes::from), corrupt]
+    prop_oneof![noise, small_values.prop_map(Bytes::from), corrupt]
 }
 
 fn read_appends(body: &Bytes, sizes: &[usize]) -> Result<Vec<Message>, FrameError> {
@@ -98,18 +98,18 @@ proptest! {
             buffer_encoder.encode(append, &mut buffer).unwrap();
             output_encoder.encode(append, &mut output).unwrap();
         }
-        let all = || messages.iter().chain(&appends);
-        let entries = all().flat_map(|m| &m.entries).map(|e| &e.data);
-        let snapshots = all().filter_map(|m| m.snapshot.as_ref()).map(|s| &s.data);
-        let contexts = all().map(|m| &m.context);
-        let large: Vec<&Bytes> = entries
+        let all_messages = || messages.iter().chain(&appends);
+        let entries = all_messages().flat_map(|m| &m.entries).map(|e| &e.data);
+        let snapshots = all_messages().filter_map(|m| m.snapshot.as_ref()).map(|s| &s.data);
+        let contexts = all_messages().map(|m| &m.context);
+        let large_payloads: Vec<&Bytes> = entries
             .chain(snapshots)
             .chain(contexts)
             .filter(|payload| payload.len() >= REFERENCE_BYTES_MIN)
             .collect();
-        let (bytes, referenced) = concat_chunks(output, &large);
+        let (bytes, referenced) = concat_chunks(output, &large_payloads);
         prop_assert!(bytes == buffer[..]);
-        prop_assert_eq!(referenced, large.len());
+        prop_assert_eq!(referenced, large_payloads.len());
     }
 
     #[test]

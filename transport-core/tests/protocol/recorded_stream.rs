@@ -41,16 +41,16 @@ fn etcd_recordings_are_decoded_completely() {
 }
 
 #[test]
-fn other_recordings_are_rejected() {
-    let rejected = b"HTTP/1.1 410 Gone\r\nX-Server-Version: 3.6.16\r\n\r\n";
+fn recordings_of_rejected_or_non_etcd_responses_are_errors() {
+    let rejection_response = b"HTTP/1.1 410 Gone\r\nX-Server-Version: 3.6.16\r\n\r\n";
     assert!(
-        decode(rejected, StreamKind::Message)
+        decode(rejection_response, StreamKind::Message)
             .unwrap_err()
             .contains("Removed")
     );
-    let foreign = b"HTTP/1.1 200 OK\r\nServer: something\r\n\r\n";
+    let non_etcd_response = b"HTTP/1.1 200 OK\r\nServer: something\r\n\r\n";
     assert!(
-        decode(foreign, StreamKind::Message)
+        decode(non_etcd_response, StreamKind::Message)
             .unwrap_err()
             .contains("Unsupported")
     );

@@ -196,7 +196,7 @@ proptest! {
 }
 
 #[test]
-fn four_followers_cost_one_encode_of_each_entry() {
+fn each_entry_is_encoded_once_for_four_followers() {
     let mut cache = EntryCache::new(ENTRY_CACHE_BYTES);
     let mut followers: [Follower; 4] = Default::default();
     let sizes: Vec<usize> = (0..400).map(|n| n * 37 % 9000).collect();
@@ -227,12 +227,12 @@ fn an_entry_is_not_mistaken_for_another_with_the_same_index_and_term() {
                 let mut follower = Follower::default();
                 assert!(follower.send(&mut cache, &cached));
                 assert_eq!(cache.take_encoded(), 3);
-                let mut other = entries(7, 1, &[preceding_size, new_size, large]);
+                let mut modified_entries = entries(7, 1, &[preceding_size, new_size, large]);
                 if !same_bytes {
-                    other[1].data = Bytes::from(vec![99; new_size]);
+                    modified_entries[1].data = Bytes::from(vec![99; new_size]);
                 }
-                assert!(follower.send(&mut cache, &other));
-                let is_same = other[1].data == cached[1].data;
+                assert!(follower.send(&mut cache, &modified_entries));
+                let is_same = modified_entries[1].data == cached[1].data;
                 assert_eq!(cache.take_encoded(), if is_same { 0 } else { 2 });
             }
         }
@@ -244,39 +244,42 @@ fn an_entry_is_not_mistaken_for_another_with_the_same_index_and_term() {
     ] {
         let mut cache = EntryCache::new(ENTRY_CACHE_BYTES);
         assert!(Follower::default().send(&mut cache, &cached));
-        let mut other = cached.clone();
-        change(&mut other[0]);
-        assert!(Follower::default().send(&mut cache, &other));
+        let mut modified_entries = cached.clone();
+        change(&mut modified_entries[0]);
+        assert!(Follower::default().send(&mut cache, &modified_entries));
         assert_eq!(cache.take_encoded(), 2);
     }
 }
 
 #[test]
 fn the_cache_retains_the_newest_entries_within_its_limit() {
-    let bound = 100_000;
-    let mut cache = EntryCache::new(bound);
+    let bytes_max = 100_000;
+    let mut cache = EntryCache::new(bytes_max);
     let mut follower = Follower::default();
     let log = entries(1, 1, &[1000; 1000]);
     for batch in log.chunks(10) {
         assert!(follower.send(&mut cache, batch));
-        assert!(cache.bytes() <= bound, "{}", cache.bytes());
+        assert!(cache.bytes() <= bytes_max, "{}", cache.bytes());
     }
     assert_eq!(cache.take_encoded(), 1000);
     assert!(follower.send(&mut cache, &log[950..]), "held");
     assert!(!follower.send(&mut cache, &log[..10]), "gone");
     assert_eq!(cache.take_encoded(), 0);
     // A new leader has replaced the end of the log.
-    let new = entries(5, 2, &[64; 3]);
-    assert!(follower.send(&mut cache, &new));
+    let new_leader_entries = entries(5, 2, &[64; 3]);
+    assert!(follower.send(&mut cache, &new_leader_entries));
     assert_eq!(cache.take_encoded(), 3);
     // One message exceeds the limit of the cache.
     let oversized = entries(8, 2, &[1000; 200]);
     assert!(follower.send(&mut cache, &oversized));
-    assert!(cache.bytes() <= bound);
+    assert!(cache.bytes() <= bytes_max);
     assert_eq!(cache.take_encoded(), 200);
     cache.clear();
     assert_eq!(cache.bytes(), 0);
-    assert!(follower.send(&mut cache, &new), "from anywhere again");
+    assert!(
+        follower.send(&mut cache, &new_leader_entries),
+        "from anywhere again"
+    );
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Helpers of the tests: captured bytes, a parser for captured HTTP, and strategies for random messages.
+//! Test helpers: captured bytes, a parser for captured HTTP, and strategies for random messages.
 //!
 //! The fixtures are raw TCP payloads between real etcd members. They end where the capture ended.
 
@@ -81,8 +81,8 @@ fn decode_chunked(rest: &mut &[u8]) -> Vec<u8> {
         let size = str::from_utf8(&rest[..end]).unwrap();
         let size = usize::from_str_radix(size, 16).expect(size);
         let data = &rest[end + 2..];
-        let captured = size.min(data.len());
-        body.extend_from_slice(&data[..captured]);
+        let captured_len = size.min(data.len());
+        body.extend_from_slice(&data[..captured_len]);
         *rest = data.get(size + 2..).unwrap_or_default();
         if size == 0 {
             break;

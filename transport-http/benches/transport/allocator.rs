@@ -30,7 +30,7 @@ fn count_allocation() {
     THREAD_COUNTER.with(|ThreadCounter(counter)| counter.store(counter.load(Relaxed) + 1, Relaxed));
 }
 
-/// Number of allocations of the process. A reallocation counts as one.
+/// Returns the number of allocations that the process has made. A reallocation counts as one.
 pub(crate) fn allocations() -> u64 {
     COUNTS
         .iter()

@@ -1,4 +1,4 @@
-//! The load of a run: the number of messages in flight, and the measured cost.
+//! Generates the load for a benchmark run, limits the number of messages in flight, and measures the cost.
 //!
 //! With a window of 1, the receiver responds to each message, and the response triggers the next one. With a larger
 //! window, the sender fills it in batches, and continues when half of it is free. At the end of a run no message is in
@@ -65,7 +65,7 @@ impl Load {
 
 /// Transports the messages of a run.
 pub(crate) trait BenchTransport: Send + Sync + 'static {
-    /// The state of its runs.
+    /// Returns the state shared by the sender and the receiver.
     fn load(&self) -> &Load;
     /// Sets the size of the payloads.
     fn prepare(&self, size: usize);
@@ -90,8 +90,8 @@ pub(crate) async fn run<C: BenchTransport>(
     load.limit.store(window / 2, SeqCst);
     load.is_finished.store(false, SeqCst);
     load.is_round_trip.store(window == 1, SeqCst);
-    let allocs = allocations();
-    let cpu = cpu_ns();
+    let allocs_before = allocations();
+    let cpu_before = cpu_ns();
     let started = Instant::now();
     let workload = async {
         if window == 1 {
@@ -109,8 +109,8 @@ pub(crate) async fn run<C: BenchTransport>(
     Ok(format!(
         r#"{{"messages":{messages},"ns":{},"cpu_ns":{},"allocs":{}}}"#,
         elapsed.as_nanos(),
-        cpu_ns() - cpu,
-        (allocations() - allocs).saturating_sub(harness_allocs),
+        cpu_ns() - cpu_before,
+        (allocations() - allocs_before).saturating_sub(harness_allocs),
     ))
 }
 

@@ -119,14 +119,14 @@ impl TransportPair {
             config.limits.receive.bulk_bytes = BULK_BYTES;
             let transport =
                 Transport::start(config, Arc::clone(&raft)).map_err(|error| error.to_string())?;
-            let url = transport
+            let address = transport
                 .listen("127.0.0.1:0")
                 .await
                 .map_err(|error| error.to_string())?;
             if raft.transport.set(transport.clone()).is_err() {
                 return Err("a member got two transports".into());
             }
-            members.push((transport, format!("http://{url}")));
+            members.push((transport, format!("http://{address}")));
         }
         for (i, id) in [(0, RECEIVER), (1, SENDER)] {
             let url = members[1 - i].1.clone();

@@ -1,4 +1,5 @@
-//! The upper limit: the bytes of the same frames over plain TCP, with one buffer for writes and one for reads.
+//! The baseline for maximum throughput: sends the same frames over plain TCP, with one buffer for writes and one for
+//! reads.
 
 use std::{
     io,
@@ -60,13 +61,13 @@ impl Shared {
         let mut buffer = vec![0; CHUNK_BYTES];
         let mut leftover_bytes = 0;
         loop {
-            let read = request_reader.read(&mut buffer).await?;
-            if read == 0 {
+            let bytes_read = request_reader.read(&mut buffer).await?;
+            if bytes_read == 0 {
                 return Ok(());
             }
-            let frame = self.frame_bytes.load(SeqCst);
-            let messages = (leftover_bytes + read) / frame;
-            leftover_bytes = (leftover_bytes + read) % frame;
+            let frame_bytes = self.frame_bytes.load(SeqCst);
+            let messages = (leftover_bytes + bytes_read) / frame_bytes;
+            leftover_bytes = (leftover_bytes + bytes_read) % frame_bytes;
             if messages == 0 {
                 continue;
             }

@@ -1,8 +1,8 @@
 //! A DNS stub resolver that behaves like Go's (net/dnsclient_unix.go).
 //!
-//! Invariants: a server is queried only after the one before it has failed or timed out, and a response that denies a
-//! name is final. A name is reported as missing only after every search domain has been tried, regardless of how many
-//! dots the name contains.
+//! Invariants: a server is queried only after the one before it has failed or timed out, and a negative response is
+//! final. A name is reported as missing only after every search domain has been tried, regardless of how many dots the
+//! name contains.
 //!
 //! The `domain` crate only encodes and decodes messages. Its resolver prefers the fastest server, which may be a public
 //! one that cannot resolve private names. `hickory-resolver` 0.26 does not fit either:
@@ -107,7 +107,7 @@ impl Dns {
                 continue;
             };
             match lookup(encoded).await {
-                Ok(found) => return Ok(found),
+                Ok(result) => return Ok(result),
                 Err(error) if candidate == name => lookup_error = error,
                 Err(_) => {}
             }

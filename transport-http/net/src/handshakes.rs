@@ -81,11 +81,11 @@ impl HandshakeFailures {
         remote: SocketAddr,
         handshake: impl Future<Output = Result<T, HandshakeError>>,
     ) -> Result<T, HandshakeError> {
-        let observed = async {
+        let logged_handshake = async {
             let result = handshake.await;
             result.inspect_err(|error| self.rejected(remote, error))
         };
-        Introduction::scope(observed).await
+        Introduction::scope(logged_handshake).await
     }
 
     /// Records an incoming connection that was rejected.

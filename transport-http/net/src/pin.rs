@@ -1,4 +1,5 @@
-//! Address pinning: an open Raft stream shows where its peer is, so other connections to that peer need no lookup.
+//! Address pinning: while a Raft stream to a peer is open, other connections to that peer reuse its address and need no
+//! DNS lookup.
 //!
 //! Invariant: an address is pinned only while its [`AddressPin`] exists, and only for the host and port that were
 //! dialled. An address that outlived its stream could belong to another cluster by then.
@@ -16,7 +17,7 @@ use crate::url::PeerUrl;
 tokio::task_local! {
     /// Set while [`ReachedAddresses::record`] runs. A return value could not pass through the connectors that wrap
     /// TCP, such as TLS or an application's own.
-    static REACHED: RefCell<ReachedAddresses>;
+    static REACHED_ADDRESSES: RefCell<ReachedAddresses>;
 }
 
 /// The addresses that one dial connected to. There can be several, because a dial races the URLs of a peer.
@@ -26,8 +27,8 @@ pub struct ReachedAddresses(Vec<(PinnedAddresses, Route)>);
 impl ReachedAddresses {
     /// Runs `dial`, and records the TCP connections that it opens to host names.
     pub async fn record<T>(dial: impl Future<Output = T>) -> (T, ReachedAddresses) {
-        let recording = async { (dial.await, REACHED.with(RefCell::take)) };
-        REACHED.scope(RefCell::default(), recording).await
+        let recording = async { (dial.await, REACHED_ADDRESSES.with(RefCell::take)) };
+        REACHED_ADDRESSES.scope(RefCell::default(), recording).await
     }
 
     /// Makes the connector that reached `url` prefer the same address for it. Returns `None` if the host of `url` was
@@ -67,7 +68,7 @@ impl PinnedAddresses {
         if url.host().parse::<IpAddr>().is_ok() {
             return;
         }
-        let _ = REACHED.try_with(|reached| {
+        let _ = REACHED_ADDRESSES.try_with(|reached| {
             let route = Route {
                 host: url.host().to_owned(),
                 port: url.port(),

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 
 tokio::task_local! {
     /// Set while [`HandshakeFailures::watch`](super::handshakes::HandshakeFailures::watch) runs.
-    static INTRODUCTION: RefCell<Introduction>;
+    static PRESENTED_IDENTITY: RefCell<Introduction>;
 }
 
 /// The names presented in a TLS handshake. Empty without TLS.
@@ -22,16 +22,20 @@ impl Introduction {
     /// Applies `change` to the names recorded for the current handshake. Does nothing if the task is not running inside
     /// [`scope`](Self::scope).
     pub fn add(change: impl FnOnce(&mut Introduction)) {
-        let _ = INTRODUCTION.try_with(|identity| change(&mut identity.borrow_mut()));
+        let _ = PRESENTED_IDENTITY.try_with(|identity| change(&mut identity.borrow_mut()));
     }
 
     /// Runs a handshake in a scope where it can record names with [`add`](Self::add).
     pub(crate) async fn scope<T>(handshake: impl Future<Output = T>) -> T {
-        INTRODUCTION.scope(RefCell::default(), handshake).await
+        PRESENTED_IDENTITY
+            .scope(RefCell::default(), handshake)
+            .await
     }
 
     /// Takes the names recorded for the current handshake. Returns empty names outside a handshake.
     pub(crate) fn take() -> Introduction {
-        INTRODUCTION.try_with(RefCell::take).unwrap_or_default()
+        PRESENTED_IDENTITY
+            .try_with(RefCell::take)
+            .unwrap_or_default()
     }
 }

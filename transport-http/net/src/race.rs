@@ -28,7 +28,7 @@ where
     let mut timer = pin!(sleep(ATTEMPT_DELAY));
     poll_fn(|cx| {
         loop {
-            let before = running.len();
+            let running_before = running.len();
             let mut index = 0;
             while let Some(attempt) = running.get_mut(index) {
                 match attempt.as_mut().poll(cx) {
@@ -40,7 +40,7 @@ where
                     }
                 }
             }
-            let failed = running.len() < before || running.is_empty();
+            let failed = running.len() < running_before || running.is_empty();
             if !failed && timer.as_mut().poll(cx).is_pending() {
                 return Poll::Pending;
             }
@@ -84,7 +84,7 @@ mod tests {
                 Some(Ok(2)),
                 501,
             ),
-            // All fail: the error of the first failure.
+            // If all attempts fail, the error of the first failure is returned.
             (vec![(400, false), (10, false)], Some(Err(1)), 400),
         ] {
             let start = Instant::now();

@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_address_is_not_looked_up_and_hosts_are_bounded() {
+    async fn ip_addresses_skip_the_lookup_and_the_host_cache_is_bounded() {
         let resolver = Resolver::new(|host| match host {
             "known" => Ok(vec![ip("127.0.0.1")]),
             _ => Err(io::ErrorKind::NotFound.into()),

@@ -229,8 +229,8 @@ mod tests {
         let addresses = ["127.0.0.2", "127.0.0.1"].map(|text| text.parse().unwrap());
         let connector = TcpConnector::with_resolver(Resolver::new(move |_| Ok(addresses.to_vec())));
         let url = PeerUrl::parse(&format!("http://host:{}", address.port())).unwrap();
-        let connected = connector.connect(&url, Duration::from_secs(5)).await;
-        assert!(connected.is_ok());
+        let result = connector.connect(&url, Duration::from_secs(5)).await;
+        assert!(result.is_ok());
     }
 
     #[tokio::test]
@@ -239,8 +239,11 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = PeerUrl::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
         let connect_from = async |local: &str| {
-            let bound = TcpConnector::default().bound_to(local.parse().unwrap());
-            bound.unwrap().connect(&url, Duration::from_secs(5)).await
+            let connector = TcpConnector::default().bound_to(local.parse().unwrap());
+            connector
+                .unwrap()
+                .connect(&url, Duration::from_secs(5))
+                .await
         };
         let _connection = connect_from("127.0.0.7").await.unwrap();
         let (_, source) = listener.accept().await.unwrap();
@@ -253,22 +256,22 @@ mod tests {
     #[cfg(target_os = "linux")] // Other systems have only one loopback address.
     async fn an_address_that_drops_packets_does_not_block_the_next_one() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let working = listener.local_addr().unwrap();
+        let working_address = listener.local_addr().unwrap();
         // A listener with a full backlog ignores further connection attempts.
-        let silent = SocketAddr::from(([127, 0, 0, 2], working.port()));
+        let silent_address = SocketAddr::from(([127, 0, 0, 2], working_address.port()));
         let socket = TcpSocket::new_v4().unwrap();
-        socket.bind(silent).unwrap();
-        let _full = socket.listen(0).unwrap();
-        let _queued = TcpStream::connect(silent).await.unwrap();
+        socket.bind(silent_address).unwrap();
+        let _full_listener = socket.listen(0).unwrap();
+        let _queued_connection = TcpStream::connect(silent_address).await.unwrap();
 
-        let resolver = Resolver::new(move |_| Ok(vec![silent.ip(), working.ip()]));
+        let resolver = Resolver::new(move |_| Ok(vec![silent_address.ip(), working_address.ip()]));
         let connector = TcpConnector::with_resolver(resolver);
-        let address = format!("host:{}", working.port());
-        let connected = timeout(
+        let address = format!("host:{}", working_address.port());
+        let connect = timeout(
             Duration::from_secs(60),
             connector.connect_to_address(&address),
         );
-        let stream = connected.await.unwrap().unwrap();
-        assert_eq!(stream.peer_addr().unwrap(), working);
+        let stream = connect.await.unwrap().unwrap();
+        assert_eq!(stream.peer_addr().unwrap(), working_address);
     }
 }

@@ -41,7 +41,7 @@ impl PeerUrl {
         }
         let invalid = || UrlError::HostPort(text.to_owned());
         let (host, port) = authority.rsplit_once(':').ok_or_else(invalid)?;
-        let (inner, zone) = match host
+        let (bare_host, zone) = match host
             .strip_prefix('[')
             .and_then(|host| host.strip_suffix(']'))
         {
@@ -50,8 +50,8 @@ impl PeerUrl {
             None => (host, None),
         };
         let is_host_char = |c: char| c.is_ascii_alphanumeric() || "-._:".contains(c);
-        if inner.is_empty()
-            || !inner.chars().all(is_host_char)
+        if bare_host.is_empty()
+            || !bare_host.chars().all(is_host_char)
             || !port.bytes().all(|digit| digit.is_ascii_digit())
         {
             return Err(invalid());
@@ -60,7 +60,7 @@ impl PeerUrl {
         Ok(PeerUrl {
             text: text.to_owned(),
             https,
-            host: inner.to_owned(),
+            host: bare_host.to_owned(),
             zone: zone.map(Into::into),
             port,
             socket: is_socket.then(|| authority.into()),

@@ -55,7 +55,7 @@ impl RejectionLog {
     }
 
     /// Logs a request whose sender has an incompatible version or belongs to another cluster. Ignores other verdicts.
-    pub(crate) fn incompatible(&self, verdict: &Verdict, headers: &HeaderMap) {
+    pub(crate) fn log_incompatible(&self, verdict: &Verdict, headers: &HeaderMap) {
         let local = &self.local;
         let remote = Headers::new(headers);
         let (limiter, error, message) = match verdict {
@@ -92,7 +92,7 @@ impl RejectionLog {
     }
 
     /// Logs a rejected stream request. The last segment of `path` is the sender's ID.
-    pub(crate) fn rejected_stream(&self, verdict: &Verdict, path: &str, headers: &HeaderMap) {
+    pub(crate) fn log_rejected_stream(&self, verdict: &Verdict, path: &str, headers: &HeaderMap) {
         let id = self.local.id;
         let cluster_id = self.local.cluster_id;
         let from = path.rsplit('/').next().unwrap_or_default();
@@ -125,24 +125,24 @@ impl RejectionLog {
                 "cluster-id" = %cluster_id,
                 "ignored streaming request; ID mismatch"
             ),
-            _ => self.incompatible(verdict, headers),
+            _ => self.log_incompatible(verdict, headers),
         }
     }
 
     /// Logs a posted message that cannot be read, and returns the verdict for it.
-    pub(crate) fn unreadable(&self, error: impl Display) -> Verdict {
+    pub(crate) fn log_unreadable(&self, error: impl Display) -> Verdict {
         gated!(self.unreadable, %error, "failed to read Raft message");
         Verdict::MessageUnreadable
     }
 
     /// Logs a posted message that cannot be decoded, and returns the verdict for it.
-    pub(crate) fn malformed(&self, error: impl Display) -> Verdict {
+    pub(crate) fn log_malformed(&self, error: impl Display) -> Verdict {
         gated!(self.malformed, %error, "failed to unmarshal Raft message");
         Verdict::MessageMalformed
     }
 
     /// Logs a snapshot request that does not start with a snapshot message. `kind` is the actual message type, if any.
-    pub(crate) fn invalid_envelope(
+    pub(crate) fn log_invalid_envelope(
         &self,
         verdict: &Verdict,
         from: Option<MemberId>,
@@ -167,7 +167,7 @@ impl RejectionLog {
     }
 
     /// Logs a message that is from a removed member or for another member. Ignores other errors.
-    pub(crate) fn misdirected(&self, error: &ProcessError) {
+    pub(crate) fn log_misdirected(&self, error: &ProcessError) {
         match error {
             ProcessError::Removed(id) => gated!(
                 self.removed_sender,
@@ -184,8 +184,8 @@ impl RejectionLog {
     }
 
     /// Logs a posted message or snapshot that Raft has not accepted.
-    pub(crate) fn unprocessed(&self, error: &ProcessError, snapshot_sender: Option<MemberId>) {
-        self.misdirected(error);
+    pub(crate) fn log_unprocessed(&self, error: &ProcessError, snapshot_sender: Option<MemberId>) {
+        self.log_misdirected(error);
         if let ProcessError::Dropped(error) = error {
             gated!(
                 self.unprocessed,

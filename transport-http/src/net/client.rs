@@ -102,8 +102,8 @@ impl Client {
         let send_on = |mut connection: HttpConnection| async {
             let headers = head.headers.clone();
             let body = body.clone();
-            let sending = connection.send(&head.method, path, headers, body, time_limit);
-            let response_head = sending.await?;
+            let response_future = connection.send(&head.method, path, headers, body, time_limit);
+            let response_head = response_future.await?;
             let body = connection.collect(time_limit, body_limit).await?;
             self.pool.put(connection);
             let mut response = Response::new(body);
@@ -127,7 +127,7 @@ impl Client {
             send_on(connection).await
         };
         let result = timeout(time_limit, exchange).await;
-        // A slow or invalid response says nothing against the URL, and the next one may be unreachable.
+        // A slow or invalid response does not mean that the URL is bad, and the next URL may be unreachable.
         let timed_out = matches!(&result, Ok(Err(ClientError::Broken { source, .. }))
             if source.kind() == io::ErrorKind::TimedOut);
         if is_connecting || timed_out {

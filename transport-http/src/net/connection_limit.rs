@@ -211,8 +211,8 @@ impl ConnectionLimit {
 impl LimitState {
     /// Chooses the connection to evict, and describes the choice for the log.
     fn choose_victim(&self) -> Option<(Arc<Connection>, &'static str)> {
-        const OLDEST: &str = "closed the oldest idle connection";
-        const SLOW: &str = "closed a connection whose client reads too slowly";
+        const CLOSED_OLDEST: &str = "closed the oldest idle connection";
+        const CLOSED_SLOW: &str = "closed a connection whose client reads too slowly";
         let is_recent = |instant: Instant| instant.elapsed() < RETRY_INTERVAL;
         // Slow clients are replaced together. The resulting burst of pending connections is not a flood.
         let is_replacing = self.interrupted_at.lock().is_some_and(is_recent);
@@ -234,21 +234,21 @@ impl LimitState {
             }
         };
         if let Some(oldest) = oldest {
-            return Some((oldest, OLDEST));
+            return Some((oldest, CLOSED_OLDEST));
         }
         let longest = self.longest_delivery();
         let is_delivering = longest.is_some();
-        if let Some((undelivered, slow)) = longest
+        if let Some((undelivered, slow_connection)) = longest
             && self.delivery_state(Some(undelivered)) == DeliveryState::Overdue
         {
             *self.interrupted_at.lock() = Some(Instant::now());
-            return Some((slow, SLOW));
+            return Some((slow_connection, CLOSED_SLOW));
         }
-        // A probe that has only just connected gets the time to send its request, because a slot will be free soon.
+        // Give a probe that has only just connected time to send its request, because a slot will be free soon.
         let mut idle = self.idle.lock();
         let oldest = idle.pending.first_entry()?;
         let is_spared = (is_delivering || is_replacing) && is_recent(oldest.get().admitted_at);
-        (!is_spared).then(|| (oldest.remove(), OLDEST))
+        (!is_spared).then(|| (oldest.remove(), CLOSED_OLDEST))
     }
 
     /// Finds the oldest delivery on a port for probes, whether or not its request is still open.
@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn idle_connections_are_evicted_before_stalled_ones_until_those_are_abandoned() {
+    async fn a_stalled_connection_is_evicted_before_an_idle_one_only_if_abandoned() {
         for (delay, is_abandoned) in [(ABANDONED_AFTER / 2, false), (ABANDONED_AFTER, true)] {
             let limit = ConnectionLimit::new("test", 2);
             let (stalled, _delivery) = admit_stalled(&limit).await;
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn slow_deliveries_are_evicted_for_probes_which_get_time_to_send_a_request() {
+    async fn a_probe_port_evicts_slow_deliveries_but_spares_new_connections() {
         let limit = ConnectionLimit::for_probes("test", 4);
         let mut slow_clients = Vec::new();
         for _ in 0..4 {

@@ -58,12 +58,12 @@ impl Dialer {
             .collect();
         // A picker always has a URL.
         let no_urls = || Err(UrlError::None.into());
-        let connected = race(attempts).await.unwrap_or_else(no_urls);
-        match &connected {
+        let result = race(attempts).await.unwrap_or_else(no_urls);
+        match &result {
             Ok(connection) => picker.prefer(connection.url()),
             Err(_) => picker.mark_unreachable(&urls[0]),
         }
-        connected
+        result
     }
 
     /// Connects to one URL. Cancel-safe like [`connect_any`](Self::connect_any).

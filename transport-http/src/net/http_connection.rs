@@ -130,8 +130,8 @@ impl HttpConnection {
 
     /// Sends a request and reads the response head, which may arrive before the request has been fully sent.
     ///
-    /// Fails if a write stalls for the write timeout, or if the head does not arrive `time_limit` the given time after the
-    /// last byte of the request.
+    /// Fails if a write stalls for the write timeout, or if the head does not arrive within `time_limit` of the last
+    /// byte of the request.
     pub(crate) async fn send_body(
         &mut self,
         method: &Method,
@@ -196,7 +196,7 @@ impl HttpConnection {
         time_limit: Duration,
         limit: usize,
     ) -> Result<Bytes, ClientError> {
-        let reading = async {
+        let read_body = async {
             let mut body = BytesMut::new();
             while let Some(chunk) = poll_fn(|cx| self.poll_chunk(cx)).await {
                 let chunk = chunk?;
@@ -208,7 +208,7 @@ impl HttpConnection {
             }
             Ok(body.freeze())
         };
-        let result = timeout(time_limit, reading).await;
+        let result = timeout(time_limit, read_body).await;
         result.unwrap_or_else(|_| Err(deadline_error(&self.url, "end of the response", time_limit)))
     }
 
@@ -284,7 +284,15 @@ fn classify_error(url: &PeerUrl, error: hyper::Error, is_in_body: bool) -> Clien
 }
 
 /// Builds a timeout error.
-pub(crate) fn deadline_error(url: &PeerUrl, what: &'static str, after: Duration) -> ClientError {
+pub(crate) fn deadline_error(
+    url: &PeerUrl,
+    step: &'static str,
+    time_limit: Duration,
+) -> ClientError {
     let url = url.to_string();
-    ClientError::Deadline { url, what, after }
+    ClientError::Deadline {
+        url,
+        what: step,
+        after: time_limit,
+    }
 }

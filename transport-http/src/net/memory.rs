@@ -73,7 +73,7 @@ pub struct MemoryNetwork {
 #[derive(Default)]
 struct NetworkState {
     listeners: Mutex<BTreeMap<SocketAddr, mpsc::Sender<Accepted>>>,
-    opened: AtomicUsize,
+    opened_count: AtomicUsize,
     /// Fault state assigned to newly opened connections.
     faults: Mutex<Arc<Faults>>,
 }
@@ -111,7 +111,7 @@ impl MemoryNetwork {
 
     /// Number of connections opened so far.
     pub fn opened(&self) -> usize {
-        self.shared.opened.load(Ordering::SeqCst)
+        self.shared.opened_count.load(Ordering::SeqCst)
     }
 
     /// Resets all open connections, at both ends. New connections work.
@@ -146,7 +146,7 @@ impl Connector for MemoryNetwork {
             let from = self.local.map_or(address, |local| (local, 0).into());
             let accepted = Accepted::ready(MemoryIo::new(server, &faults), from);
             listener.send(accepted).await.map_err(|_| refused())?;
-            self.shared.opened.fetch_add(1, Ordering::SeqCst);
+            self.shared.opened_count.fetch_add(1, Ordering::SeqCst);
             Ok(Box::new(client) as BoxIo)
         })
     }
@@ -169,7 +169,7 @@ impl Acceptor for MemoryListener {
     async fn accept(&mut self, _: Duration) -> io::Result<Accepted> {
         match self.backlog.recv().await {
             Some(accepted) => Ok(accepted),
-            // All handles of the network are dropped, so no connection can arrive.
+            // All handles to the network have been dropped, so no connection can arrive.
             None => std::future::pending().await,
         }
     }

@@ -77,8 +77,8 @@ async fn a_client_tries_the_url_that_failed_most_recently_last() {
 async fn a_slow_response_or_a_hang_up_does_not_count_against_the_url() {
     let urls = ["http://a:1", "http://b:1"].map(String::from);
     let (client_io, _server_io) = tokio::io::duplex(64 << 10);
-    let slow = dialer(PipeConnector(parking_lot::Mutex::new(Some(client_io))));
-    for client in [slow, dialer(BlackholeConnector)].map(Client::new) {
+    let slow_dialer = dialer(PipeConnector(parking_lot::Mutex::new(Some(client_io))));
+    for client in [slow_dialer, dialer(BlackholeConnector)].map(Client::new) {
         let response = client.get(&urls[0], HeaderMap::new(), TIMEOUT, 0).await;
         assert!(response.is_err());
         assert_eq!(client.by_preference(&urls), [&urls[0], &urls[1]]);
@@ -107,8 +107,8 @@ async fn connect() -> (HttpConnection, DuplexStream) {
 async fn exchange(connection: &mut HttpConnection) -> Result<(StatusCode, Bytes), ClientError> {
     let headers = HeaderMap::new();
     let message = Bytes::from_static(b"message");
-    let sending = connection.send(&Method::POST, "/raft", headers, message, TIMEOUT);
-    let status = sending.await?.status;
+    let response_future = connection.send(&Method::POST, "/raft", headers, message, TIMEOUT);
+    let status = response_future.await?.status;
     Ok((status, connection.collect(TIMEOUT, 1024).await?))
 }
 
@@ -187,8 +187,8 @@ async fn errors_are_classified_by_cause() {
 async fn post_large(connection: &mut HttpConnection) -> Result<StatusCode, ClientError> {
     let headers = HeaderMap::new();
     let message = vec![0; 1 << 20].into();
-    let sending = connection.send(&Method::POST, "/raft", headers, message, TIMEOUT);
-    Ok(sending.await?.status)
+    let response_future = connection.send(&Method::POST, "/raft", headers, message, TIMEOUT);
+    Ok(response_future.await?.status)
 }
 
 #[tokio::test(start_paused = true)]
@@ -246,8 +246,8 @@ impl Connector for RecordingConnector {
 
 #[tokio::test]
 async fn a_pooling_client_opens_a_new_connection_only_when_needed() {
-    let opened = Arc::new(parking_lot::Mutex::new(Vec::new()));
-    let connector = Arc::new(RecordingConnector(opened.clone()));
+    let server_ends = Arc::new(parking_lot::Mutex::new(Vec::new()));
+    let connector = Arc::new(RecordingConnector(server_ends.clone()));
     let client = Client::with_connector(connector, TIMEOUT).with_pool(1);
     let post = async |url: &str| {
         let request = Request::post(url).body(Bytes::from_static(b"message"));
@@ -256,7 +256,7 @@ async fn a_pooling_client_opens_a_new_connection_only_when_needed() {
     };
     let serve_last = async || {
         let mut server_io = loop {
-            if let Some(server_io) = opened.lock().pop() {
+            if let Some(server_io) = server_ends.lock().pop() {
                 break server_io;
             }
             tokio::task::yield_now().await;
@@ -265,9 +265,12 @@ async fn a_pooling_client_opens_a_new_connection_only_when_needed() {
         server_io
     };
     let (_, server_io) = tokio::join!(post("http://a:1/x"), serve_last());
-    opened.lock().push(server_io);
+    server_ends.lock().push(server_io);
     let (_, server_io) = tokio::join!(post("http://a:1/y"), serve_last());
-    assert!(opened.lock().is_empty(), "the second request opened none");
+    assert!(
+        server_ends.lock().is_empty(),
+        "the second request opened none"
+    );
     // The server closes the pooled connection.
     drop(server_io);
     let (status, _) = tokio::join!(post("http://a:1/z"), serve_last());

@@ -76,7 +76,7 @@ pub(crate) trait UrlOrder: Send + Sync {
     /// Returns the sort key of `url`. The URL with the lowest key is tried first.
     fn rank(&self, url: &str) -> usize;
 
-    /// Records that `url` is unreachable. A client that tries the URLs in turn thereby leaves the one that worked in front.
+    /// Records that `url` is unreachable. If a client tries the URLs in order, the one that worked ends up first.
     /// Successes are not recorded, because queries to all URLs in parallel would keep changing the order.
     fn record_failure(&self, url: &PeerUrl);
 }
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pick_is_stable() {
+    fn repeated_picks_return_the_same_url() {
         let picker = picker(&["http://127.0.0.1:7001", "http://127.0.0.1:2380"]);
         assert_eq!(picker.pick().as_str(), "http://127.0.0.1:2380");
         assert_eq!(picker.pick().as_str(), "http://127.0.0.1:2380");

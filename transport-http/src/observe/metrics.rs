@@ -256,12 +256,12 @@ impl DroppedMessages {
         recorder: &SharedRecorder,
         remote: &str,
         queue: &'static str,
-        alerted: &[DropReason],
+        alerted_reasons: &[DropReason],
     ) -> Self {
         let labels = [("Remote", remote), ("queue", queue)];
         let counters = CounterVec::new(recorder, &DROPPED_MESSAGES, &labels, "reason");
-        let alerted = alerted.iter().map(|reason| reason.as_str());
-        DroppedMessages(Arc::new(counters.starting_at_zero(alerted)))
+        let alerted_reasons = alerted_reasons.iter().map(|reason| reason.as_str());
+        DroppedMessages(Arc::new(counters.starting_at_zero(alerted_reasons)))
     }
 
     pub(crate) fn count(&self, reason: DropReason, messages: usize) {

@@ -15,7 +15,7 @@ use crate::queue::encoded_message::EncodedMessage;
 pub(super) const MERGED_BYTES_MAX: usize = 1 << 20;
 
 /// The body of one POST.
-pub(super) struct Merged {
+pub(super) struct MergedBody {
     pub(super) body: Bytes,
     pub(super) messages: usize,
     /// Number of log entries that had to be encoded for this body because they were not encoded already.
@@ -26,7 +26,7 @@ pub(super) struct Merged {
 pub(super) fn encode(
     first: &EncodedMessage,
     rest: &mut Peekable<impl Iterator<Item = EncodedMessage>>,
-) -> Merged {
+) -> MergedBody {
     let mut body = BytesMut::with_capacity(first.encoded_len());
     first.encode(&mut body);
     let mut messages = 1;
@@ -45,7 +45,7 @@ pub(super) fn encode(
         next.as_mut().log_term = 0;
         next.encode(&mut body);
     }
-    Merged {
+    MergedBody {
         body: body.freeze(),
         messages,
         encoded_entries,
@@ -59,9 +59,9 @@ fn is_from_same_log(first: &Message, second: &Message) -> bool {
 }
 
 fn last_index(append: &EncodedMessage) -> u64 {
-    let shared = append.entries().map_or(0, |entries| entries.len());
+    let shared_count = append.entries().map_or(0, |entries| entries.len());
     let append = append.as_ref();
     append
         .index
-        .wrapping_add((shared + append.entries.len()) as u64)
+        .wrapping_add((shared_count + append.entries.len()) as u64)
 }

@@ -45,7 +45,7 @@ pub(crate) struct PipelineQueue {
 
 struct PipelineState {
     messages: MeteredQueue<EncodedMessage>,
-    /// Number of proposals in `lane`.
+    /// Number of proposals in `messages`.
     proposals: usize,
     workers: usize,
     /// Number of workers that are waiting for a message.
@@ -199,26 +199,26 @@ mod tests {
     use crate::observe::metrics::Metrics;
 
     #[tokio::test(start_paused = true)]
-    async fn a_message_never_waits_for_a_worker_that_is_busy_or_gone() {
+    async fn push_starts_a_worker_if_the_others_are_busy_or_have_exited() {
         let metrics = Metrics::new(SharedRecorder::default(), MemberId(1)).peer(MemberId(2));
         let config = TransportConfig::new(MemberId(1), ClusterId(7));
         let queue = PipelineQueue::new(&config, metrics.queue("pipeline"), false);
-        let started = Cell::new(0);
+        let started_workers = Cell::new(0);
         let push = || {
-            let start_worker = || started.set(started.get() + 1);
+            let start_worker = || started_workers.set(started_workers.get() + 1);
             assert!(queue.push(Message::default().into(), start_worker).is_ok());
         };
         let mut messages = Vec::new();
         push();
-        assert_eq!(started.get(), 1);
+        assert_eq!(started_workers.get(), 1);
         assert_eq!(queue.pop(&mut messages).now_or_never(), Some(true));
         push();
-        assert_eq!(started.get(), 2, "the first worker is busy");
+        assert_eq!(started_workers.get(), 2, "the first worker is busy");
         assert_eq!(queue.pop(&mut messages).now_or_never(), Some(true));
         for _ in 0..2 {
             assert!(!queue.pop(&mut messages).await, "no message comes");
         }
         push();
-        assert_eq!(started.get(), 3, "both workers are gone");
+        assert_eq!(started_workers.get(), 3, "both workers are gone");
     }
 }

@@ -57,10 +57,10 @@ impl<R: Raft> Transport<R> {
         request: Request<PeerBody>,
         remote: Option<SocketAddr>,
     ) -> Response<PeerBody> {
-        let transfer = request.uri().path().strip_prefix(transfer::PATH_PREFIX);
-        let transfer = transfer.and_then(|id| id.parse().ok());
+        let transfer_id = request.uri().path().strip_prefix(transfer::PATH_PREFIX);
+        let transfer_id = transfer_id.and_then(|id| id.parse().ok());
         let endpoint = match request.uri().path() {
-            _ if transfer.is_some() => Endpoint::Snapshot,
+            _ if transfer_id.is_some() => Endpoint::Snapshot,
             RAFT_PATH => Endpoint::Raft,
             SNAPSHOT_PATH => Endpoint::Snapshot,
             wrapped::PATH if self.0.env.takes_wrapped => match *request.method() {
@@ -76,7 +76,7 @@ impl<R: Raft> Transport<R> {
         };
         let result = match endpoint {
             Endpoint::Raft => self.serve_message(request).await,
-            Endpoint::Snapshot => self.serve_snapshot(transfer, request).await,
+            Endpoint::Snapshot => self.serve_snapshot(transfer_id, request).await,
             Endpoint::Stream => self.serve_stream(&request),
         };
         result.unwrap_or_else(|verdict| self.reject(&verdict, endpoint, remote))
@@ -105,18 +105,19 @@ impl<R: Raft> Transport<R> {
 
     fn serve_stream(&self, request: &Request<PeerBody>) -> Result<Response<PeerBody>, Verdict> {
         let identity = &self.0.env.identity;
-        let checked = check_stream(
+        let check_result = check_stream(
             identity,
             request.method(),
             request.uri().path(),
             request.headers(),
             self,
         );
-        let stream = checked.inspect_err(|verdict| {
-            self.0
-                .env
-                .rejections
-                .rejected_stream(verdict, request.uri().path(), request.headers());
+        let stream = check_result.inspect_err(|verdict| {
+            self.0.env.rejections.log_rejected_stream(
+                verdict,
+                request.uri().path(),
+                request.headers(),
+            );
             if let Verdict::SenderNotFound(Some(introduction)) = verdict {
                 self.discover_remote(introduction);
             }
@@ -144,9 +145,9 @@ impl<R: Raft> Transport<R> {
     ) -> Result<Response<PeerBody>, Verdict> {
         let shared = &self.0;
         let log = &shared.env.rejections;
-        let checked = check_post(&shared.env.identity, request.method(), request.headers());
+        let check_result = check_post(&shared.env.identity, request.method(), request.headers());
         let introduction =
-            checked.inspect_err(|verdict| log.incompatible(verdict, request.headers()))?;
+            check_result.inspect_err(|verdict| log.log_incompatible(verdict, request.headers()))?;
         introduction
             .iter()
             .for_each(|introduction| self.discover_remote(introduction));
@@ -158,7 +159,7 @@ impl<R: Raft> Transport<R> {
         let length = bytes.len() as u64;
         let message = decode_message(bytes).map_err(|error| {
             self.count_received_failure(from);
-            log.malformed(error)
+            log.log_malformed(error)
         })?;
         if message.is_wrapped() {
             let limit = shared.env.config.limits.post_body_bytes;
@@ -180,11 +181,11 @@ impl<R: Raft> Transport<R> {
             return Ok(self.delivered_response());
         }
         let limits = &shared.env.config.limits;
-        let deadline = match message.route_kind() {
+        let time_limit = match message.route_kind() {
             Some(MessageType::Snapshot) => limits.snapshot_answer_timeout,
             _ => limits.post_timeout,
         };
-        let result = self.process(message, deadline).await;
+        let result = self.process(message, time_limit).await;
         result.map_err(|error| {
             count_dropped(match error {
                 ProcessError::Stopped => DropReason::Stopped,
@@ -213,16 +214,16 @@ impl<R: Raft> Transport<R> {
         let mut buffer = BytesMut::new();
         let mut first_chunk = None;
         while let Some(chunk) = body.chunk().await {
-            let chunk = chunk.map_err(|error| log.unreadable(error))?;
+            let chunk = chunk.map_err(|error| log.log_unreadable(error))?;
             let exceeds_limit =
                 buffer.len() + first_chunk.as_ref().map_or(0, Bytes::len) + chunk.len() > limit;
             if exceeds_limit {
-                return Err(log.unreadable(format_args!("the message exceeds {limit} bytes")));
+                return Err(log.log_unreadable(format_args!("the message exceeds {limit} bytes")));
             }
             if !reservation.try_reserve(chunk.len()) {
-                return Err(
-                    log.unreadable("the memory limit for incoming Raft messages has been reached")
-                );
+                return Err(log.log_unreadable(
+                    "the memory limit for incoming Raft messages has been reached",
+                ));
             }
             // Most bodies arrive in a single chunk, which is not copied.
             match first_chunk.take() {
@@ -259,7 +260,12 @@ impl<R: Raft> Transport<R> {
                 "raft did not accept the message within {time_limit:?}"
             )))
         });
-        result.inspect_err(|error| shared.env.rejections.unprocessed(error, snapshot_sender))
+        result.inspect_err(|error| {
+            shared
+                .env
+                .rejections
+                .log_unprocessed(error, snapshot_sender)
+        })
     }
 
     /// Builds the response for an accepted message or snapshot.
@@ -322,10 +328,10 @@ impl Reservation {
         limit: usize,
         log: &RejectionLog,
     ) -> Result<(), Verdict> {
-        let entries = entries_footprint(encoded).map_err(|error| log.malformed(error))?;
-        match self.bytes + entries <= limit && self.try_reserve(entries) {
+        let entries_bytes = entries_footprint(encoded).map_err(|error| log.log_malformed(error))?;
+        match self.bytes + entries_bytes <= limit && self.try_reserve(entries_bytes) {
             true => Ok(()),
-            false => Err(log.unreadable(
+            false => Err(log.log_unreadable(
                 "the decoded entries would exceed the memory limit for incoming Raft messages",
             )),
         }

@@ -188,8 +188,11 @@ where
                 .map_err(timeout_error)?
         };
         let failures = &self.transport.0.env.metrics.handshakes;
-        let observed = failures.watch(accepted.remote, handshake);
-        self.shutdown.run_until_cancelled(observed).await?.ok()
+        let monitored_handshake = failures.watch(accepted.remote, handshake);
+        self.shutdown
+            .run_until_cancelled(monitored_handshake)
+            .await?
+            .ok()
     }
 
     /// Serves a connection. The connection limit treats it as in use during each request, and permanently once it

@@ -35,18 +35,18 @@ impl<R: Raft> Transport<R> {
     /// Handles `POST /raft/snapshot` or, if a transfer ID is given, a request that belongs to that resumable transfer.
     pub(super) async fn serve_snapshot(
         &self,
-        transfer: Option<u64>,
+        transfer_id: Option<u64>,
         request: Request<PeerBody>,
     ) -> Result<Response<PeerBody>, Verdict> {
         let receiving = async {
-            match transfer {
+            match transfer_id {
                 Some(id) => self.serve_transfer(id, request).await,
                 None => self.serve_single_request(request).await,
             }
         };
         tokio::select! {
             biased;
-            () = self.0.env.cancel.cancelled() => Err(rejected(ProcessError::Stopped)),
+            () = self.0.env.cancel.cancelled() => Err(snapshot_rejection(ProcessError::Stopped)),
             result = receiving => result,
         }
     }
@@ -86,7 +86,7 @@ impl<R: Raft> Transport<R> {
         let env = &self.0.env;
         let introduction = check_post(&env.identity, method, headers).inspect_err(|verdict| {
             env.metrics.snapshot_rejected();
-            env.rejections.incompatible(verdict, headers);
+            env.rejections.log_incompatible(verdict, headers);
         })?;
         introduction
             .iter()
@@ -121,7 +121,7 @@ impl<R: Raft> Transport<R> {
             .ok()
             .map(|envelope| message_type(&envelope.message));
         received.and_then(check_envelope).inspect_err(|verdict| {
-            env.rejections.invalid_envelope(verdict, from, kind);
+            env.rejections.log_invalid_envelope(verdict, from, kind);
             self.count_received_failure(from);
             env.metrics.snapshot_rejected();
         })
@@ -146,19 +146,21 @@ impl<R: Raft> Transport<R> {
             Some(_) => sender.to_string(),
             None => UNKNOWN_SNAPSHOT_SENDER.to_owned(),
         };
-        let metrics_guard = ReceivedSnapshot::start(shared.env.metrics.snapshot_receive(&label));
-        let count = |bytes| peer.iter().for_each(|peer| peer.count_received(bytes));
-        count(message_bytes);
+        let metrics_guard = ReceiveMetricsGuard::start(shared.env.metrics.snapshot_receive(&label));
+        let count_received = |bytes| peer.iter().for_each(|peer| peer.count_received(bytes));
+        count_received(message_bytes);
         self.admit_snapshot(&message)?;
         let progress = (shared.env.metrics).progress(sender, &label, "receive", length);
         let bytes = self.save_snapshot(&message, chunks, progress).await?;
-        count(bytes);
-        let deadline = shared
+        count_received(bytes);
+        let time_limit = shared
             .env
             .config
             .limits
             .snapshot_response_timeout_for(bytes);
-        self.process(message, deadline).await.map_err(rejected)?;
+        self.process(message, time_limit)
+            .await
+            .map_err(snapshot_rejection)?;
         metrics_guard.succeed();
         Ok(())
     }
@@ -171,33 +173,33 @@ impl<R: Raft> Transport<R> {
         progress: Progress,
     ) -> Result<u64, Verdict> {
         let shared = &self.0;
-        let local = shared.env.config.id;
+        let local_id = shared.env.config.id;
         let sender = MemberId(message.from);
         let index = snapshot_index(message);
         tracing::info!(
-            "local-member-id" = %local,
+            "local-member-id" = %local_id,
             "remote-snapshot-sender-id" = %sender,
             "incoming-snapshot-index" = index,
             "receiving database snapshot"
         );
-        let saved = save(&shared.env, message, chunks, progress).await;
-        match &saved {
+        let result = save(&shared.env, message, chunks, progress).await;
+        match &result {
             Ok(bytes) => tracing::info!(
-                "local-member-id" = %local,
+                "local-member-id" = %local_id,
                 "remote-snapshot-sender-id" = %sender,
                 "incoming-snapshot-index" = index,
                 "incoming-snapshot-size-bytes" = bytes,
                 "received and saved database snapshot"
             ),
             Err(verdict) => tracing::warn!(
-                "local-member-id" = %local,
+                "local-member-id" = %local_id,
                 "remote-snapshot-sender-id" = %sender,
                 "incoming-snapshot-index" = index,
                 error = %verdict.text(),
                 "failed to save incoming database snapshot"
             ),
         }
-        saved
+        result
     }
 
     /// Rejects a snapshot before its database is transferred if Raft would reject it anyway.
@@ -212,29 +214,29 @@ impl<R: Raft> Transport<R> {
         } else {
             return Ok(());
         };
-        shared.env.rejections.misdirected(&error);
-        Err(rejected(error))
+        shared.env.rejections.log_misdirected(&error);
+        Err(snapshot_rejection(error))
     }
 }
 
 /// Builds the response for a snapshot that Raft rejects.
-pub(super) fn rejected(error: ProcessError) -> Verdict {
+pub(super) fn snapshot_rejection(error: ProcessError) -> Verdict {
     let cause = error.to_string();
     Verdict::SnapshotRefused { cause }
 }
 
 /// A guard that records the metrics of an incoming snapshot. The snapshot counts as failed unless
 /// [`succeed`](Self::succeed) is called, so that interrupted transfers are counted too.
-struct ReceivedSnapshot {
+struct ReceiveMetricsGuard {
     metrics: SnapshotMetrics,
     started_at: Instant,
     succeeded: bool,
 }
 
-impl ReceivedSnapshot {
+impl ReceiveMetricsGuard {
     fn start(metrics: SnapshotMetrics) -> Self {
         metrics.inflights.increment(1.0);
-        ReceivedSnapshot {
+        ReceiveMetricsGuard {
             metrics,
             started_at: Instant::now(),
             succeeded: false,
@@ -246,7 +248,7 @@ impl ReceivedSnapshot {
     }
 }
 
-impl Drop for ReceivedSnapshot {
+impl Drop for ReceiveMetricsGuard {
     fn drop(&mut self) {
         self.metrics.inflights.decrement(1.0);
         if self.succeeded {

@@ -112,9 +112,9 @@ pub(super) async fn save(
 ) -> Result<u64, Verdict> {
     let sink = Arc::clone(&env.config.snapshot_sink);
     let limits = &env.config.limits;
-    let reserve = limits.snapshot_disk_reserve_bytes;
+    let reserve_bytes = limits.snapshot_disk_reserve_bytes;
     let message = message.clone();
-    let create_writer = move |sink| DatabaseWriter::create(sink, reserve, &message, progress);
+    let create_writer = move |sink| DatabaseWriter::create(sink, reserve_bytes, &message, progress);
     // The writer task's timeout is longer than the request handler's, so that the handler detects a silent sender
     // first.
     let time_limit = RESUME_TIMEOUT.max(limits.snapshot_chunk_timeout.saturating_mul(2));
@@ -145,13 +145,13 @@ pub(super) async fn feed(
     }
 }
 
-/// Fails if fewer than `reserve` bytes are free. The Raft log needs that space to record the snapshot.
-fn check_space(sink: &dyn SnapshotSink, reserve: u64) -> io::Result<()> {
+/// Fails if fewer than `reserve_bytes` bytes are free. The Raft log needs that space to record the snapshot.
+fn check_space(sink: &dyn SnapshotSink, reserve_bytes: u64) -> io::Result<()> {
     match sink.free_bytes()? {
-        Some(free) if free < reserve => Err(io::Error::new(
+        Some(free) if free < reserve_bytes => Err(io::Error::new(
             io::ErrorKind::StorageFull,
             format!(
-                "not enough disk space for the snapshot: {free} bytes are free, and {reserve} must remain free"
+                "not enough disk space for the snapshot: {free} bytes are free, and {reserve_bytes} must remain free"
             ),
         )),
         _ => Ok(()),
@@ -162,7 +162,7 @@ fn check_space(sink: &dyn SnapshotSink, reserve: u64) -> io::Result<()> {
 struct DatabaseWriter {
     sink: Arc<dyn SnapshotSink>,
     writer: Box<dyn SnapshotWriter>,
-    reserve: u64,
+    reserve_bytes: u64,
     /// Bytes written since the last check of the free space.
     unchecked_bytes: usize,
     progress: Progress,
@@ -171,15 +171,15 @@ struct DatabaseWriter {
 impl DatabaseWriter {
     fn create(
         sink: Arc<dyn SnapshotSink>,
-        reserve: u64,
+        reserve_bytes: u64,
         message: &Message,
         progress: Progress,
     ) -> io::Result<DatabaseWriter> {
-        check_space(&*sink, reserve)?;
+        check_space(&*sink, reserve_bytes)?;
         Ok(DatabaseWriter {
             writer: sink.create(message)?,
             sink,
-            reserve,
+            reserve_bytes,
             unchecked_bytes: 0,
             progress,
         })
@@ -188,7 +188,7 @@ impl DatabaseWriter {
     fn write(&mut self, data: &[u8]) -> io::Result<()> {
         self.unchecked_bytes += data.len();
         if self.unchecked_bytes >= SPACE_CHECK_BYTES {
-            check_space(&*self.sink, self.reserve)?;
+            check_space(&*self.sink, self.reserve_bytes)?;
             self.unchecked_bytes = 0;
         }
         self.progress
@@ -204,13 +204,13 @@ async fn write_database(
     mut chunks: ChunkReceiver,
     time_limit: Duration,
 ) -> io::Result<u64> {
-    let blocks = sink.blocks();
-    let mut database = run_blocking(blocks, move || create_writer(sink)).await?;
+    let may_block = sink.blocks();
+    let mut database = run_blocking(may_block, move || create_writer(sink)).await?;
     loop {
         let batch = chunks.next(time_limit).await;
         // The writer is moved into the closure so that, after an error, it is dropped on the blocking thread. Dropping
         // it deletes the file.
-        let write_step = run_blocking(blocks, move || {
+        let write_step = run_blocking(may_block, move || {
             for chunk in batch {
                 match chunk {
                     Chunk::Plain(data) => database.write(&data)?,
@@ -222,7 +222,7 @@ async fn write_database(
             Ok(ControlFlow::Continue(database))
         });
         match write_step.await? {
-            ControlFlow::Continue(unfinished) => database = unfinished,
+            ControlFlow::Continue(writer) => database = writer,
             ControlFlow::Break(bytes) => return Ok(bytes),
         }
     }

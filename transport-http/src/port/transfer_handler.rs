@@ -22,7 +22,7 @@ use transport_core::{
 use super::{
     request_body::TimedBody,
     response_body::PeerBody,
-    snapshot_handler::rejected,
+    snapshot_handler::snapshot_rejection,
     snapshot_receiver::{chunk_channel, malformed},
 };
 use crate::{
@@ -84,11 +84,12 @@ impl<R: Raft> Transport<R> {
         let length = transfer::numeric_header(request.headers(), &LENGTH);
         let length = length.ok_or_else(|| malformed("the length of the database is missing"))?;
         let mut body = self.snapshot_body(request);
-        let (transfer, initial_chunks, resumed) = match existing {
+        let (transfer, initial_chunks, resumed_message) = match existing {
             Some(existing) => {
                 // The transfer already holds a permit, and allows one request at a time.
-                let (_exclusive, replaced) = existing.take_over().await;
-                let reading = replaced.run_until_cancelled(self.read_envelope(from, &mut body));
+                let (_exclusive, takeover_token) = existing.take_over().await;
+                let reading =
+                    takeover_token.run_until_cancelled(self.read_envelope(from, &mut body));
                 let Envelope {
                     message, database, ..
                 } = reading.await.ok_or_else(superseded)??;
@@ -114,7 +115,7 @@ impl<R: Raft> Transport<R> {
                 )
             }
         };
-        let (mut offset, replaced) = transfer.take_over().await;
+        let (mut offset, takeover_token) = transfer.take_over().await;
         let feeding = async {
             if let Err(error) = feed(&transfer, &mut offset, initial_chunks, &mut body).await {
                 let mut response = Response::new(PeerBody::from(error.to_string()));
@@ -122,12 +123,12 @@ impl<R: Raft> Transport<R> {
                 return Ok(response);
             }
             transfer.wait_for_outcome().await?;
-            if let Some(message) = resumed {
+            if let Some(message) = resumed_message {
                 self.deliver_in_later_term(&transfer, message).await?;
             }
             Ok(self.delivered_response())
         };
-        let result = replaced.run_until_cancelled(feeding).await;
+        let result = takeover_token.run_until_cancelled(feeding).await;
         result.ok_or_else(superseded)?
     }
 
@@ -142,7 +143,9 @@ impl<R: Raft> Transport<R> {
         let limits = &self.config().limits;
         let time_limit = limits.snapshot_response_timeout_for(transfer.length);
         if term > transfer.delivered_term.load(Relaxed) {
-            self.process(message, time_limit).await.map_err(rejected)?;
+            self.process(message, time_limit)
+                .await
+                .map_err(snapshot_rejection)?;
             transfer.delivered_term.store(term, Relaxed);
         }
         Ok(())
@@ -187,7 +190,7 @@ impl<R: Raft> Transport<R> {
             delivered_term: term.into(),
             length,
             offset: AsyncMutex::new(0),
-            request: Mutex::default(),
+            request_cancel: Mutex::default(),
             chunks: sender,
             outcome,
             cancel,

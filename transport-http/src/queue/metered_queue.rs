@@ -21,9 +21,9 @@ pub(crate) struct MeteredQueue<T = Message> {
 }
 
 impl<T: Queued> MeteredQueue<T> {
-    pub(crate) fn new(budget: Budget, shared: SharedBudget, metrics: QueueMetrics) -> Self {
+    pub(crate) fn new(budget: Budget, shared_budget: SharedBudget, metrics: QueueMetrics) -> Self {
         MeteredQueue {
-            queue: PriorityQueue::new(budget, Some(shared)),
+            queue: PriorityQueue::new(budget, Some(shared_budget)),
             metrics,
             oldest_queued_at: None,
             stopped: false,

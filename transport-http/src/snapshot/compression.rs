@@ -32,13 +32,14 @@ impl LinkSpeed {
     }
 }
 
-/// Compresses `plain`, or returns it unchanged if compression does not shrink it.
+/// Compresses `uncompressed`, or returns it unchanged if compression does not shrink it.
 #[cfg(feature = "zstd")]
-pub(crate) fn compress(plain: Bytes) -> Bytes {
+pub(crate) fn compress(uncompressed: Bytes) -> Bytes {
     /// The fastest of zstd's usual levels.
     const LEVEL: i32 = 1;
-    let compressed = zstd::bulk::compress(&plain, LEVEL).ok();
-    (compressed.filter(|compressed| compressed.len() < plain.len())).map_or(plain, Bytes::from)
+    let compressed = zstd::bulk::compress(&uncompressed, LEVEL).ok();
+    (compressed.filter(|compressed| compressed.len() < uncompressed.len()))
+        .map_or(uncompressed, Bytes::from)
 }
 
 #[cfg(not(feature = "zstd"))]
@@ -52,10 +53,10 @@ pub(crate) fn decompress(block: Block) -> io::Result<Bytes> {
         return Ok(block.payload);
     }
     #[cfg(feature = "zstd")]
-    if let Ok(plain) = zstd::bulk::decompress(&block.payload, block.length)
-        && plain.len() == block.length
+    if let Ok(uncompressed) = zstd::bulk::decompress(&block.payload, block.length)
+        && uncompressed.len() == block.length
     {
-        return Ok(plain.into());
+        return Ok(uncompressed.into());
     }
     let message = format!("cannot decompress the block at byte {}", block.offset);
     Err(io::Error::new(io::ErrorKind::InvalidData, message))
@@ -67,13 +68,13 @@ mod tests {
 
     #[test]
     fn a_block_must_decompress_to_its_declared_length() {
-        let plain = Bytes::from(vec![7; 1000]);
+        let uncompressed = Bytes::from(vec![7; 1000]);
         let block = |length| Block {
             offset: 0,
             length,
-            payload: compress(plain.clone()),
+            payload: compress(uncompressed.clone()),
         };
-        assert_eq!(decompress(block(1000)).unwrap(), plain);
+        assert_eq!(decompress(block(1000)).unwrap(), uncompressed);
         assert!(decompress(block(999)).is_err() && decompress(block(1001)).is_err());
     }
 }

@@ -52,7 +52,7 @@ pub(crate) struct Transfer {
     /// Number of database bytes received so far. The request that is supplying data holds the lock.
     pub(crate) offset: AsyncMutex<u64>,
     /// Cancels the request that is supplying data, whose connection may have died silently.
-    pub(crate) request: Mutex<CancellationToken>,
+    pub(crate) request_cancel: Mutex<CancellationToken>,
     pub(crate) chunks: mpsc::Sender<Chunk>,
     /// `None` until the writer task has finished.
     pub(crate) outcome: watch::Receiver<Option<Result<(), Verdict>>>,
@@ -98,15 +98,15 @@ impl Transfer {
     /// locked offset, and a token that is cancelled if a later request replaces the caller's.
     pub(crate) async fn take_over(&self) -> (MutexGuard<'_, u64>, CancellationToken) {
         let token = self.cancel.child_token();
-        std::mem::replace(&mut *self.request.lock(), token.clone()).cancel();
+        std::mem::replace(&mut *self.request_cancel.lock(), token.clone()).cancel();
         (self.offset.lock().await, token)
     }
 
     /// Waits for the outcome.
     pub(crate) async fn wait_for_outcome(&self) -> Result<(), Verdict> {
         let mut outcome = self.outcome.clone();
-        let finished = outcome.wait_for(Option::is_some).await;
-        (finished.ok().and_then(|outcome| outcome.clone()))
+        let result = outcome.wait_for(Option::is_some).await;
+        (result.ok().and_then(|outcome| outcome.clone()))
             .unwrap_or(Err(save_failed("the transport is stopped")))
     }
 }

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn snapshots_share_the_rate_and_idle_time_saves_one_chunk() {
+    async fn snapshots_share_the_rate_limit_and_burst_is_at_most_one_chunk() {
         for rate in [100 << 10, 400 << 20] {
             let limiter = SnapshotLimiter::new(rate);
             advance(Duration::from_secs(60)).await;
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_low_rate_means_small_chunks() {
+    fn chunk_size_scales_with_the_rate_limit() {
         for (rate, bytes) in [
             (0, 256 << 10),
             (1, 4 << 10),

@@ -70,7 +70,7 @@ impl SnapDir {
             std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
             match options.open(&path) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                opened => return Ok((path, opened?)),
+                result => return Ok((path, result?)),
             }
         }
     }
@@ -90,7 +90,7 @@ impl SnapshotSink for SnapDir {
             target: self.dir.join(SnapDir::file_name(index)),
             temp_file: TemporaryFile(Some(temp_path)),
             file,
-            written: 0,
+            bytes_written: 0,
             started_at: Instant::now(),
             metrics: self.metrics.clone(),
         }))
@@ -100,8 +100,8 @@ impl SnapshotSink for SnapDir {
     fn free_bytes(&self) -> io::Result<Option<u64>> {
         // Some file systems do not report free space, or report only zeros. A full disk then shows up as a write error.
         let space = rustix::io::retry_on_intr(|| rustix::fs::statvfs(&self.dir)).ok();
-        let reported = space.filter(|space| space.f_blocks > 0 || space.f_bavail > 0);
-        Ok(reported.map(|space| space.f_bavail.saturating_mul(space.f_frsize)))
+        let valid_space = space.filter(|space| space.f_blocks > 0 || space.f_bavail > 0);
+        Ok(valid_space.map(|space| space.f_bavail.saturating_mul(space.f_frsize)))
     }
 }
 
@@ -123,7 +123,7 @@ struct DatabaseFile {
     target: PathBuf,
     temp_file: TemporaryFile,
     file: File,
-    written: u64,
+    bytes_written: u64,
     started_at: Instant,
     metrics: SaveMetrics,
 }
@@ -131,7 +131,7 @@ struct DatabaseFile {
 impl SnapshotWriter for DatabaseFile {
     fn write(&mut self, chunk: &[u8]) -> io::Result<()> {
         self.file.write_all(chunk)?;
-        self.written += chunk.len() as u64;
+        self.bytes_written += chunk.len() as u64;
         Ok(())
     }
 
@@ -149,7 +149,7 @@ impl SnapshotWriter for DatabaseFile {
         // Sync even if the file already existed, because its directory entry may not be durable yet.
         sync_dir(self.target.parent().unwrap_or(Path::new(".")))?;
         self.metrics.save.record(self.started_at.elapsed());
-        Ok(self.written)
+        Ok(self.bytes_written)
     }
 }
 

@@ -50,7 +50,9 @@ impl Database {
     /// Seeks to the start of the source, and returns false if it does not support seeking. Call this before the first
     /// read.
     pub(super) async fn try_rewind(&self) -> bool {
-        self.with_source(|open| open.source.seek(0)).await.is_ok()
+        self.with_source(|open_source| open_source.source.seek(0))
+            .await
+            .is_ok()
     }
 
     /// Reads `bytes` at `offset`, and passes them through `transform` on the same thread. Fails if the source has fewer or more
@@ -63,17 +65,17 @@ impl Database {
     ) -> io::Result<T> {
         let end = offset + bytes as u64;
         let is_last = end == self.len;
-        self.with_source(move |open| {
-            if open.position != offset {
-                open.source.seek(offset)?;
+        self.with_source(move |open_source| {
+            if open_source.position != offset {
+                open_source.source.seek(offset)?;
             }
             // After an error, the position is unknown.
-            open.position = u64::MAX;
-            let chunk = read_exactly(&mut *open.source, bytes)?;
-            if is_last && open.source.read(&mut [0])? > 0 {
+            open_source.position = u64::MAX;
+            let chunk = read_exactly(&mut *open_source.source, bytes)?;
+            if is_last && open_source.source.read(&mut [0])? > 0 {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "expected EOF"));
             }
-            open.position = end;
+            open_source.position = end;
             Ok(transform(chunk))
         })
         .await
@@ -88,7 +90,7 @@ impl Database {
             drop(
                 state
                     .try_lock_for(read_timeout)
-                    .and_then(|mut open| open.take()),
+                    .and_then(|mut open_source| open_source.take()),
             );
             Ok(())
         });
@@ -102,11 +104,11 @@ impl Database {
     ) -> io::Result<T> {
         let state = Arc::clone(&self.state);
         let read_timeout = self.read_timeout;
-        let working = run_blocking(self.may_block, move || {
-            let mut open = state.lock();
-            work(open.as_mut().ok_or(io::ErrorKind::NotConnected)?)
+        let task = run_blocking(self.may_block, move || {
+            let mut open_source = state.lock();
+            work(open_source.as_mut().ok_or(io::ErrorKind::NotConnected)?)
         });
-        timeout(read_timeout, working).await.unwrap_or_else(|_| {
+        timeout(read_timeout, task).await.unwrap_or_else(|_| {
             let message = format!("no progress for {read_timeout:?}");
             Err(io::Error::new(io::ErrorKind::TimedOut, message))
         })
@@ -119,7 +121,7 @@ fn read_exactly(source: &mut dyn SnapshotSource, bytes: usize) -> io::Result<Byt
     while filled < bytes {
         match source.read(&mut chunk[filled..]) {
             Ok(0) => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "short read")),
-            Ok(read) => filled += read,
+            Ok(bytes_read) => filled += bytes_read,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }

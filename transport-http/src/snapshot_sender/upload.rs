@@ -81,7 +81,7 @@ impl From<ClientError> for SendError {
 #[derive(Clone, Copy)]
 struct ResumeInfo {
     offset: u64,
-    compresses: bool,
+    use_compression: bool,
     resumes_across_terms: bool,
 }
 
@@ -94,7 +94,7 @@ pub(super) struct Upload<'a> {
     path: String,
     /// The last offset that the receiver reported, and the time at which that offset last increased. `None` while the
     /// upload cannot be resumed.
-    confirmed: Option<(u64, Instant)>,
+    confirmed_offset: Option<(u64, Instant)>,
     /// When the upload was interrupted. Reset to `None` as soon as the receiver reports an offset again.
     interrupted_at: Option<Instant>,
 }
@@ -112,7 +112,7 @@ impl<'a> Upload<'a> {
             peer,
             message,
             database,
-            confirmed: None,
+            confirmed_offset: None,
             interrupted_at: None,
         }
     }
@@ -128,17 +128,18 @@ impl<'a> Upload<'a> {
         loop {
             let term = self.message.term;
             let role = |current: &KnownLeader| current.role_of(local_id, term);
-            let interrupts = |current: &KnownLeader| match role(current) {
+            let should_interrupt = |current: &KnownLeader| match role(current) {
                 SenderRole::AwaitingElection => can_pause.load(Relaxed),
                 role => role != SenderRole::Leader(term),
             };
             tokio::select! {
                 biased;
-                _ = leader.wait_for(interrupts) => {}
+                _ = leader.wait_for(should_interrupt) => {}
                 result = self.run_in_term(can_seek, &can_pause) => return result,
             }
-            let decided = leader.wait_for(|current| role(current) != SenderRole::AwaitingElection);
-            match timeout(RESUME_TIMEOUT, decided).await {
+            let election_result =
+                leader.wait_for(|current| role(current) != SenderRole::AwaitingElection);
+            match timeout(RESUME_TIMEOUT, election_result).await {
                 Ok(Ok(current)) if can_pause.load(Relaxed) && current.id == Some(local_id) => {
                     self.message.term = current.term
                 }
@@ -155,7 +156,7 @@ impl<'a> Upload<'a> {
     ) -> Result<(), SendError> {
         loop {
             let error = match self.attempt(can_seek, can_pause).await {
-                Err(SendError::Link(error)) if self.confirmed.is_some() => error,
+                Err(SendError::Link(error)) if self.confirmed_offset.is_some() => error,
                 result => return result,
             };
             if self.interrupted_at.is_none() {
@@ -189,7 +190,7 @@ impl<'a> Upload<'a> {
             user_timeout: resume.map_or(chunk_timeout, |_| env.dialer.user_timeout),
             ..env.dialer.clone()
         };
-        self.confirmed = resume.and(self.confirmed);
+        self.confirmed_offset = resume.and(self.confirmed_offset);
         let mut connection = dialer.connect_any(picker).await?;
         can_pause.store(
             resume.is_some_and(|resume| resume.resumes_across_terms),
@@ -208,7 +209,7 @@ impl<'a> Upload<'a> {
             let mut connection = env.dialer.connect_any(picker).await?;
             match self.query_offset(&mut connection).await {
                 Err(SendError::Link(PostError::Client(error)))
-                    if self.confirmed.is_none() && is_connection_closed(&error) => {}
+                    if self.confirmed_offset.is_none() && is_connection_closed(&error) => {}
                 result => return result.inspect_err(|_| picker.mark_unreachable(connection.url())),
             }
         }
@@ -232,13 +233,15 @@ impl<'a> Upload<'a> {
         let Some(offset) = offset.filter(|offset| *offset <= self.database.len) else {
             // The receiver reported an offset earlier but no longer does. A 404 may mean that it was replaced by an
             // etcd member, so only other statuses are checked for errors.
-            if self.confirmed.is_some() && head.status != StatusCode::NOT_FOUND {
+            if self.confirmed_offset.is_some() && head.status != StatusCode::NOT_FOUND {
                 self.check_result(&head, &response_body.unwrap_or_default())?;
             }
             return Ok(None);
         };
-        let unchanged = self.confirmed.filter(|(previous, _)| offset <= *previous);
-        let advanced_at = unchanged.map_or_else(Instant::now, |(_, instant)| instant);
+        let stalled_offset = self
+            .confirmed_offset
+            .filter(|(previous, _)| offset <= *previous);
+        let advanced_at = stalled_offset.map_or_else(Instant::now, |(_, instant)| instant);
         let mut stall_timeout = RESUME_TIMEOUT;
         if offset == self.database.len {
             // The offset cannot grow while the receiver syncs and verifies the database.
@@ -249,14 +252,18 @@ impl<'a> Upload<'a> {
             return Err(SendError::NoProgress(stall_timeout));
         }
         self.interrupted_at = None;
-        if self.confirmed.replace((offset, advanced_at)).is_some() {
+        if self
+            .confirmed_offset
+            .replace((offset, advanced_at))
+            .is_some()
+        {
             env.metrics.snapshot_resumed(self.peer.id);
             tracing::info!("remote-peer-id" = %self.peer.id, offset, "resuming database snapshot");
         }
         let accepts_zstd = head.headers.get(ACCEPTS_ZSTD.0) == Some(&ACCEPTS_ZSTD.1);
         Ok(Some(ResumeInfo {
             offset,
-            compresses: accepts_zstd
+            use_compression: accepts_zstd
                 && compression::IS_AVAILABLE
                 && env.config.compresses_snapshots,
             resumes_across_terms: head.headers.get(ACCEPTS_TERMS.0) == Some(&ACCEPTS_TERMS.1),
@@ -319,15 +326,15 @@ impl<'a> Upload<'a> {
         // The connection has a deadline for each write, and reports its own errors.
         while let Ok(permit) = chunks.reserve().await {
             speed.add(last_chunk.0, last_chunk.1.elapsed());
-            let compresses =
-                resume.is_some_and(|resume| resume.compresses) && speed.is_bottleneck();
+            let should_compress =
+                resume.is_some_and(|resume| resume.use_compression) && speed.is_bottleneck();
             let length = (self.database.len - offset).min(limiter.chunk_bytes as u64) as usize;
-            let frame = move |plain| match resume {
+            let frame = move |uncompressed| match resume {
                 Some(_) if length > 0 => {
-                    let payload = if compresses {
-                        compression::compress(plain)
+                    let payload = if should_compress {
+                        compression::compress(uncompressed)
                     } else {
-                        plain
+                        uncompressed
                     };
                     let block = Block {
                         offset,
@@ -336,7 +343,7 @@ impl<'a> Upload<'a> {
                     };
                     vec![block.head(), block.payload]
                 }
-                _ => vec![plain],
+                _ => vec![uncompressed],
             };
             let parts = self.database.read(offset, length, frame).await?;
             last_chunk = (parts.last().map_or(0, Bytes::len), Instant::now());

@@ -129,16 +129,16 @@ pub(crate) async fn dial(peer: &PeerContext, kind: StreamKind) -> Result<OpenStr
     let connecting = dialer.connect_any_inspecting(picker, |error| {
         all_refused.fetch_and(is_connection_refused(error), Relaxed);
     });
-    let (connected, reached) = ReachedAddresses::record(connecting).await;
-    let connection = match connected {
+    let (result, reached_addresses) = ReachedAddresses::record(connecting).await;
+    let connection = match result {
         Err(error) if all_refused.load(Relaxed) => return Err(DialError::NotListening(error)),
-        connected => connected?,
+        result => result?,
     };
     let url = Arc::clone(connection.url());
     let result = request_stream(peer, kind, connection).await;
     let response = result.inspect_err(|_| picker.mark_unreachable(&url))?;
     // Only now has the server at this address shown that it is this member of this cluster.
-    let _pin = reached.pin(&url);
+    let _pin = reached_addresses.pin(&url);
     Ok(OpenStream { response, _pin })
 }
 
@@ -185,8 +185,8 @@ async fn request_stream(
         DialVerdict::NotFound => Err(DialError::NotFound(peer.id)),
         DialVerdict::IncompatibleVersion => Err(DialError::IncompatibleVersion),
         DialVerdict::ClusterIdMismatch => {
-            let remote = Headers::new(&head.headers).cluster_id().unwrap_or_default();
-            Err(DialError::ClusterIdMismatch(remote.into()))
+            let remote_cluster_id = Headers::new(&head.headers).cluster_id().unwrap_or_default();
+            Err(DialError::ClusterIdMismatch(remote_cluster_id.into()))
         }
         DialVerdict::Removed | DialVerdict::PreconditionFailed | DialVerdict::Unexpected(_) => {
             Err(DialError::Status(head.status))
@@ -233,8 +233,8 @@ mod tests {
         rate_limit.wait().await;
         let start = Instant::now();
         for _ in 0..5 {
-            let cancelled = timeout(Duration::from_millis(10), rate_limit.wait());
-            assert!(cancelled.await.is_err());
+            let timed_wait = timeout(Duration::from_millis(10), rate_limit.wait());
+            assert!(timed_wait.await.is_err());
         }
         rate_limit.wait().await;
         assert!(

@@ -175,14 +175,14 @@ impl Inbox {
     /// Delivers or queues the messages of one stream, in their order.
     pub(crate) fn push_all(&self, messages: &mut Vec<Message>) {
         let mut messages = MessageBatch::from(messages);
-        let mut returned = None;
+        let mut undelivered = None;
         if messages.first().is_some() && self.receive.is_idle() {
-            returned = self.deliver(&mut messages);
+            undelivered = self.deliver(&mut messages);
         }
         let destination = |message: &Message| Destination::for_message(message, &self.peer.env);
-        while let Some(target) = returned.as_ref().or(messages.first()).map(destination) {
+        while let Some(target) = undelivered.as_ref().or(messages.first()).map(destination) {
             let rest = iter::from_fn(|| messages.next_if(|next| destination(next) == target));
-            let batch = returned.take().into_iter().chain(rest);
+            let batch = undelivered.take().into_iter().chain(rest);
             let rejected = |rejected: NotQueued| self.report_not_queued(&rejected, target);
             match target {
                 Destination::Receive => self.receive.push_all(batch, rejected),
@@ -204,7 +204,7 @@ impl Inbox {
             })
         });
         let on_rejected = |error: &ProcessError| self.report_not_processed(&self.receive, error);
-        let raft = &self.peer.env.reports;
+        let raft = &self.peer.env.callbacks;
         raft.try_process_all(&mut received, &on_rejected)
     }
 
@@ -280,7 +280,7 @@ impl Inbox {
             return queue.dropped.count(DropReason::Stopped, 1);
         }
         queue.dropped.count(DropReason::Refused, 1);
-        self.peer.env.rejections.misdirected(error);
+        self.peer.env.rejections.log_misdirected(error);
         if let Some(suppressed) = self.not_processed_log.open() {
             tracing::warn!(
                 "remote-peer-id" = %self.peer.id,

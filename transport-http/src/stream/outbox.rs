@@ -45,7 +45,7 @@ pub(crate) struct Outbox {
     pub(crate) peer: Arc<PeerContext>,
     pub(crate) stream_metrics: StreamOutMetrics,
     /// Sequence number of the attached connection, or 0 if there is none. Modified only while `state` is locked.
-    attached: AtomicU64,
+    attached_id: AtomicU64,
     state: Mutex<OutboxState>,
     opened_log: LogGate,
     closed_log: LogGate,
@@ -55,7 +55,7 @@ pub(crate) struct Outbox {
 struct OutboxState {
     queue: MeteredQueue<EncodedMessage>,
     /// Number of connections that have been attached so far.
-    connections: u64,
+    connection_count: u64,
     /// Number of messages that the attached connection has dequeued but may not have written yet.
     unwritten: usize,
     /// Wakes the attached connection's task while it waits for messages.
@@ -126,10 +126,10 @@ impl Outbox {
             kind,
             peer: Arc::clone(peer),
             stream_metrics: peer.metrics.stream_out(name),
-            attached: AtomicU64::new(0),
+            attached_id: AtomicU64::new(0),
             state: Mutex::new(OutboxState {
                 queue,
-                connections: 0,
+                connection_count: 0,
                 unwritten: 0,
                 waker: None,
                 connection: None,
@@ -144,7 +144,7 @@ impl Outbox {
 
     /// Whether a connection is attached.
     pub(crate) fn is_attached(&self) -> bool {
-        self.attached.load(Ordering::Relaxed) != 0
+        self.attached_id.load(Ordering::Relaxed) != 0
     }
 
     /// Returns the number of queued messages and their size in bytes.
@@ -174,11 +174,14 @@ impl Outbox {
         if state
             .queue
             .push_all(messages, |not_queued| rejected.push(not_queued))
-            && let Some(task) = state.waker.take()
+            && let Some(waker) = state.waker.take()
         {
             let is_direct = state.queue.len() == 1 && state.queue.bytes() <= DIRECT_BYTES_MAX;
-            let direct = state.connection.as_ref().filter(|_| is_direct).cloned();
-            pending_writes.0.push(PendingWrite { task, direct });
+            let direct_writer = state.connection.as_ref().filter(|_| is_direct).cloned();
+            pending_writes.0.push(PendingWrite {
+                waker,
+                direct_writer,
+            });
         }
         Ok(rejected)
     }
@@ -190,14 +193,14 @@ impl Outbox {
         if state.stopped {
             return None;
         }
-        let replaced = self.is_attached();
+        let was_attached = self.is_attached();
         let old_waker = state.waker.take();
         let old_close = std::mem::replace(&mut state.close, close);
         let dropped = state.drop_unwritten();
         state.connection = None;
-        state.connections += 1;
-        let connection_id = state.connections;
-        self.attached.store(connection_id, Ordering::Relaxed);
+        state.connection_count += 1;
+        let connection_id = state.connection_count;
+        self.attached_id.store(connection_id, Ordering::Relaxed);
         self.stream_metrics.attached.set(1.0);
         drop(state);
         match old_waker {
@@ -206,11 +209,11 @@ impl Outbox {
             // The old connection is in the middle of a write, possibly to a stalled socket.
             None => old_close.0.cancel(),
         }
-        if replaced {
+        if was_attached {
             self.log_closed(&"replaced by a new connection");
         }
         if dropped > 0 {
-            self.peer.env.reports.report_unreachable(self.peer.id);
+            self.peer.env.callbacks.report_unreachable(self.peer.id);
         }
         self.peer.activity.activate();
         if let Some(suppressed) = self.opened_log.open() {
@@ -232,7 +235,7 @@ impl Outbox {
         connection: Weak<dyn DirectWrite>,
     ) {
         let mut state = self.state.lock();
-        if self.attached.load(Ordering::Relaxed) == connection_id {
+        if self.attached_id.load(Ordering::Relaxed) == connection_id {
             state.connection = Some(connection);
         }
     }
@@ -248,7 +251,7 @@ impl Outbox {
         cx: &Context<'_>,
     ) -> TakeResult {
         let mut state = self.state.lock();
-        if self.attached.load(Ordering::Relaxed) != connection_id {
+        if self.attached_id.load(Ordering::Relaxed) != connection_id {
             return TakeResult::Replaced;
         }
         state.unwritten = 0;
@@ -287,7 +290,7 @@ impl Outbox {
         reason: &dyn fmt::Display,
     ) {
         let mut state = self.state.lock();
-        if self.attached.load(Ordering::Relaxed) != connection_id {
+        if self.attached_id.load(Ordering::Relaxed) != connection_id {
             return;
         }
         state.drop_unwritten();
@@ -343,7 +346,7 @@ impl Outbox {
         state.queue.push_all(queued.into_iter(), drop);
         drop(state);
         if dropped > 0 {
-            self.peer.env.reports.report_unreachable(self.peer.id);
+            self.peer.env.callbacks.report_unreachable(self.peer.id);
         }
     }
 
@@ -360,7 +363,7 @@ impl Outbox {
     fn detach(&self, state: &mut OutboxState) {
         state.waker = None;
         state.connection = None;
-        self.attached.store(0, Ordering::Relaxed);
+        self.attached_id.store(0, Ordering::Relaxed);
         self.stream_metrics.attached.set(0.0);
     }
 
@@ -380,26 +383,29 @@ impl Outbox {
 
 /// A connection that callers of `send` can write to.
 pub(crate) trait DirectWrite: Send + Sync {
-    /// Writes the queued message if it is a single small one. Returns false if `task` must be woken to write.
-    fn write_now(&self, task: &Waker) -> bool;
+    /// Writes the queued message if it is a single small one. Returns false if the connection's task must be woken to
+    /// write it.
+    fn write_now(&self, waker: &Waker) -> bool;
 }
 
 /// A connection that waited for messages and now has some to write.
 struct PendingWrite {
     /// Wakes the connection's task.
-    task: Waker,
+    waker: Waker,
     /// Set if the queue holds a single small message, which the caller of `send` writes itself.
     ///
     /// Writing directly avoids waking the connection's task, which would account for a third of the cost of sending
     /// such a message.
-    direct: Option<Weak<dyn DirectWrite>>,
+    direct_writer: Option<Weak<dyn DirectWrite>>,
 }
 
 impl PendingWrite {
     fn write(self) {
-        let connection = self.direct.and_then(|connection| connection.upgrade());
-        if !connection.is_some_and(|connection| connection.write_now(&self.task)) {
-            self.task.wake();
+        let connection = self
+            .direct_writer
+            .and_then(|connection| connection.upgrade());
+        if !connection.is_some_and(|connection| connection.write_now(&self.waker)) {
+            self.waker.wake();
         }
     }
 }

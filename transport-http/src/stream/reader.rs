@@ -131,7 +131,7 @@ impl StreamReader {
                         let is_connected =
                             outbox.is_attached() || self.peer.activity.has_open_stream();
                         if matches!(error, DialError::NotListening(_)) && !is_connected {
-                            self.peer.env.reports.report_refused(self.peer.id);
+                            self.peer.env.callbacks.report_refused(self.peer.id);
                         } else if !error.is_rejection()
                             && let Some(ms) = delays.next()
                         {
@@ -280,8 +280,8 @@ impl StreamReader {
             let chunk = match chunk.await {
                 None => return CloseReason::ReadTimeout(read_timeout),
                 Some(None) => {
-                    let finished = decoder.finish();
-                    return finished.map_or_else(CloseReason::Frame, |()| CloseReason::Eof);
+                    let result = decoder.finish();
+                    return result.map_or_else(CloseReason::Frame, |()| CloseReason::Eof);
                 }
                 Some(Some(Err(error))) => return error.into(),
                 Some(Some(Ok(chunk))) if chunk.len() < SMALL_CHUNK_BYTES => {
@@ -297,12 +297,12 @@ impl StreamReader {
             let started_at = chunk_count
                 .is_multiple_of(TIMING_SAMPLE_INTERVAL)
                 .then(time::Instant::now);
-            let delivered = self.deliver_all(&mut decoder, &mut batch);
+            let result = self.deliver_all(&mut decoder, &mut batch);
             if let Some(started) = started_at {
                 self.metrics.decode_seconds.record(started.elapsed());
             }
-            match delivered {
-                Ok(messages) => bytes_since_yield += messages * size_of::<Message>(),
+            match result {
+                Ok(message_count) => bytes_since_yield += message_count * size_of::<Message>(),
                 Err(error) => return error.into(),
             }
         }
@@ -314,14 +314,14 @@ impl StreamReader {
         decoder: &mut StreamDecoder,
         batch: &mut Vec<Message>,
     ) -> Result<usize, FrameError> {
-        let mut messages = 0;
+        let mut message_count = 0;
         let mut received_bytes = 0;
         let mut heartbeat_bytes = 0;
         let paused = self.peer.is_paused();
         let outcome = loop {
             let bytes = match decoder.next_into(batch) {
-                Ok(Some(next)) => next,
-                Ok(None) => break Ok(messages),
+                Ok(Some(size)) => size,
+                Ok(None) => break Ok(message_count),
                 Err(error) => break Err(error),
             };
             if batch.last().is_some_and(Message::is_link_heartbeat) {
@@ -329,7 +329,7 @@ impl StreamReader {
                 heartbeat_bytes += bytes as u64;
                 continue;
             }
-            messages += 1;
+            message_count += 1;
             received_bytes += bytes as u64;
             if paused {
                 batch.pop();

@@ -99,8 +99,9 @@ impl StreamWriter {
     pub(crate) async fn run(self) -> io::Result<()> {
         let connection = Arc::new(self);
         if let Some(body) = &connection.state.lock().body {
-            let direct = Arc::downgrade(&connection);
-            body.outbox.allow_direct_writes(body.connection_id, direct);
+            let direct_writer = Arc::downgrade(&connection);
+            body.outbox
+                .allow_direct_writes(body.connection_id, direct_writer);
         }
         poll_fn(|cx| {
             let mut state = connection.state.lock();
@@ -114,7 +115,7 @@ impl StreamWriter {
 }
 
 impl DirectWrite for StreamWriter {
-    fn write_now(&self, task: &Waker) -> bool {
+    fn write_now(&self, waker: &Waker) -> bool {
         let Some(mut state) = self.state.try_lock() else {
             return false;
         };
@@ -122,7 +123,7 @@ impl DirectWrite for StreamWriter {
             return false;
         }
         let _entered = self.runtime.enter();
-        let mut cx = Context::from_waker(task);
+        let mut cx = Context::from_waker(waker);
         match state.poll(&mut cx, WriteLimit::Single) {
             Poll::Pending => true,
             Poll::Ready(outcome) => {
@@ -183,14 +184,14 @@ impl ConnectionState {
     fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
         let mut scratch = [0; 64];
         loop {
-            let mut read = ReadBuf::new(&mut scratch);
-            if let Err(error) = ready!(Pin::new(&mut self.io).poll_read(cx, &mut read)) {
+            let mut read_buf = ReadBuf::new(&mut scratch);
+            if let Err(error) = ready!(Pin::new(&mut self.io).poll_read(cx, &mut read_buf)) {
                 return Poll::Ready(error);
             }
-            if read.filled().is_empty() {
+            if read_buf.filled().is_empty() {
                 return Poll::Ready(io::ErrorKind::UnexpectedEof.into());
             }
-            self.ignored_bytes += read.filled().len();
+            self.ignored_bytes += read_buf.filled().len();
             if self.ignored_bytes > IGNORED_BYTES_MAX {
                 return Poll::Ready(io::ErrorKind::InvalidData.into());
             }
@@ -214,7 +215,7 @@ pub(crate) struct StreamBody {
     output: Output,
     batch: Vec<EncodedMessage>,
     /// Number of message batches encoded so far.
-    batches: u32,
+    batch_count: u32,
     heartbeat_at: Instant,
     timer: Pin<Box<Sleep>>,
 }
@@ -236,14 +237,14 @@ impl StreamBody {
             outbox: Arc::clone(outbox),
             output: Output::new(),
             batch: Vec::new(),
-            batches: 0,
+            batch_count: 0,
             heartbeat_at,
             timer: Box::pin(sleep_until(heartbeat_at)),
         })
     }
 
-    /// Waits for the next frame and returns its length, or `None` at the end of the stream. The caller takes the frame
-    /// with [`next_buffer`](Self::next_buffer) before it asks for another one.
+    /// Waits for the next frame and returns its length, or `None` at the end of the stream. The caller must consume the
+    /// frame with [`next_buffer`](Self::next_buffer) before polling for another one.
     pub(crate) fn poll_frame(
         &mut self,
         cx: &mut Context<'_>,
@@ -256,15 +257,12 @@ impl StreamBody {
                 .take(self.connection_id, limit, &mut self.batch, cx)
             {
                 TakeResult::Replaced => return Poll::Ready(None),
-                TakeResult::Batch {
-                    bytes,
-                    is_drained: is_all,
-                } => {
+                TakeResult::Batch { bytes, is_drained } => {
                     // `bytes` is the in-memory size of the batch, which is larger than its encoded size. If a single
                     // message exceeds `flush_bytes`, the encoder reserves the rest itself.
                     let flush_bytes = self.outbox.peer.env.config.limits.flush_bytes;
                     self.output.reserve(bytes.min(flush_bytes));
-                    let cause = if is_all { "drained" } else { "full" };
+                    let cause = if is_drained { "drained" } else { "full" };
                     if let Some(length) = self.encode_batch(cause) {
                         return Poll::Ready(Some(length));
                     }
@@ -290,8 +288,8 @@ impl StreamBody {
 
     /// Encodes the batch as one frame and returns its length. `None` if no message could be encoded.
     fn encode_batch(&mut self, cause: &'static str) -> Option<usize> {
-        self.batches = self.batches.wrapping_add(1);
-        let is_timed = self.batches.is_multiple_of(TIMING_SAMPLE_INTERVAL);
+        self.batch_count = self.batch_count.wrapping_add(1);
+        let is_timed = self.batch_count.is_multiple_of(TIMING_SAMPLE_INTERVAL);
         let started_at = is_timed.then(time::Instant::now);
         let mut sent_bytes = 0;
         let mut entries = 0;

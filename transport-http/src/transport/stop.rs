@@ -21,7 +21,7 @@ impl<R: Raft> Transport<R> {
     /// [`send_snapshot`](Self::send_snapshot) are aborted.
     pub async fn stop(&self) {
         let env = &self.0.env;
-        let close = CloseOnDrop(self);
+        let close_guard = CloseOnDrop(self);
         let peer_table = self.peer_table();
         if !is_flushed(&peer_table) {
             let flush = env.cancel.clone().run_until_cancelled_owned(async move {
@@ -34,7 +34,7 @@ impl<R: Raft> Transport<R> {
             // has shut down.
             let _ = env.tracker.spawn_on(flush, &env.runtime).await;
         }
-        drop(close);
+        drop(close_guard);
         env.tracker.wait().await;
     }
 }

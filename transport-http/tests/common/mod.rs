@@ -71,13 +71,17 @@ pub(crate) struct TestRaft {
     /// `process` waits until it can acquire a permit from this semaphore.
     pub gate: Semaphore,
     /// Number of upcoming calls that will panic.
-    pub panics: AtomicUsize,
+    pub remaining_panics: AtomicUsize,
 }
 
 impl TestRaft {
     fn panic_if_requested(&self) {
         let decrement = |decrement: usize| decrement.checked_sub(1);
-        if self.panics.fetch_update(SeqCst, SeqCst, decrement).is_ok() {
+        if self
+            .remaining_panics
+            .fetch_update(SeqCst, SeqCst, decrement)
+            .is_ok()
+        {
             panic!("on purpose");
         }
     }
@@ -158,7 +162,7 @@ impl Member {
             removed: Mutex::default(),
             process_result: Mutex::new(Ok(())),
             gate: Semaphore::new(1000),
-            panics: AtomicUsize::new(0),
+            remaining_panics: AtomicUsize::new(0),
         });
         let mut config = TransportConfig::new(MemberId(id), CLUSTER);
         config.recorder = SharedRecorder::new(recorder.clone());

@@ -213,7 +213,7 @@ pub(crate) async fn fake_peer() -> (TcpListener, Vec<String>) {
 pub(crate) async fn accept_stream(
     listener: &TcpListener,
     kind: &str,
-    others: &mut Vec<RawConnection>,
+    other_connections: &mut Vec<RawConnection>,
 ) -> (RawConnection, Head) {
     loop {
         let mut connection = RawConnection::accept(listener).await;
@@ -223,7 +223,7 @@ pub(crate) async fn accept_stream(
         if head.path().starts_with(&format!("/raft/stream/{kind}/")) {
             return (connection, head);
         }
-        others.push(connection);
+        other_connections.push(connection);
     }
 }
 

@@ -30,8 +30,8 @@ async fn an_idle_hour_opens_no_new_connection() {
     sleep(Duration::from_secs(3600)).await;
     assert_eq!(net.opened(), 6);
     assert!(a.transport.active_since(b.id).is_some() && b.transport.active_since(a.id).is_some());
-    let disconnected = "etcd_network_disconnected_peers_total{Local=1,Remote=2}";
-    assert_eq!(a.metric(disconnected), 0.0);
+    let disconnected_metric = "etcd_network_disconnected_peers_total{Local=1,Remote=2}";
+    assert_eq!(a.metric(disconnected_metric), 0.0);
     a.stop().await;
     b.stop().await;
 }
@@ -55,8 +55,8 @@ async fn a_long_read_timeout_does_not_starve_etcd_3_4_readers() {
     let request = raw::request("GET", "/raft/stream/message/2", &[("X-Raft-To", "1")]);
     io.write_all(request.as_bytes()).await.unwrap();
     for _ in 0..20 {
-        let read = timeout(ETCD_3_4_READ_TIMEOUT, io.read(&mut [0; 1024])).await;
-        assert!(read.expect("a byte in time").unwrap() > 0);
+        let read_result = timeout(ETCD_3_4_READ_TIMEOUT, io.read(&mut [0; 1024])).await;
+        assert!(read_result.expect("a byte in time").unwrap() > 0);
     }
     a.stop().await;
 }
@@ -74,7 +74,7 @@ async fn both_probers_measure_a_round_trip_every_4_s() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unreachable_peer_has_no_round_trip() {
+async fn no_round_trip_time_is_recorded_for_an_unreachable_peer() {
     let net = MemoryNetwork::default();
     let a = start_member(&net, 1);
     a.add_peer_at_port(2, 2);
@@ -90,7 +90,7 @@ async fn a_black_holed_link_is_replaced_within_the_read_timeout() {
     sleep(Duration::from_millis(100)).await;
     let started = Instant::now();
     net.swallow();
-    // Writes succeed and their bytes are lost, so only the readers notice, each on its side.
+    // Writes succeed but their bytes are lost, so only the stream reader on each side can detect the failure.
     loop {
         b.send(message(MessageType::TimeoutNow, 2, 1));
         if tokio::time::timeout(Duration::from_millis(50), a.messages.recv())
@@ -114,7 +114,7 @@ async fn a_black_holed_link_is_replaced_within_the_read_timeout() {
 async fn an_in_flight_dial_does_not_delay_shutdown() {
     let net = MemoryNetwork::default();
     let a = start_member(&net, 1);
-    // The connection is accepted, and the request is never answered.
+    // The connection is accepted, but the request never gets a response.
     let mut silent_listener = listen(&net, 2);
     a.add_peer_at_port(2, 2);
     let mut dials = Vec::new();
@@ -174,7 +174,7 @@ async fn a_slow_raft_does_not_delay_shutdown() {
     let net = MemoryNetwork::default();
     let (a, b) = start_pair(&net).await;
     let raft = Arc::clone(&a.raft);
-    let _closed = raft.gate.acquire_many(1000).await.unwrap();
+    let _all_permits = raft.gate.acquire_many(1000).await.unwrap();
     b.send(message(MessageType::TimeoutNow, 2, 1));
     sleep(Duration::from_millis(100)).await;
     let started = Instant::now();
@@ -225,15 +225,16 @@ async fn remotes_are_dropped_when_they_expire_or_their_member_is_removed() {
     let urls = "http://127.0.0.1:9";
     introduce(&net, 5, urls).await;
     introduce(&net, 6, urls).await;
-    for pinned in [7, 8] {
+    for pinned_id in [7, 8] {
         let urls = [urls.to_owned()];
-        a.transport.add_remote(MemberId(pinned), &urls).unwrap();
+        a.transport.add_remote(MemberId(pinned_id), &urls).unwrap();
     }
-    let unknown = "rafthttp_dropped_messages_total{Remote=unknown,queue=none,reason=unknown_peer}";
+    let unknown_peer_metric =
+        "rafthttp_dropped_messages_total{Remote=unknown,queue=none,reason=unknown_peer}";
     let is_known = |id| {
-        let before = a.metric(unknown);
+        let before = a.metric(unknown_peer_metric);
         a.send(message(MessageType::AppendResponse, 1, id));
-        a.metric(unknown) == before
+        a.metric(unknown_peer_metric) == before
     };
     sleep(Duration::from_secs(10)).await;
     assert_eq!([5, 7, 8].map(is_known), [true; 3]);
@@ -264,28 +265,28 @@ async fn pipeline_workers_start_on_demand_and_exit_when_idle() {
         let metrics = tokio::runtime::Handle::current().metrics();
         metrics.num_alive_tasks()
     };
-    let idle = tasks();
+    let baseline_tasks = tasks();
     let posts = |count| vec![message(MessageType::AppendResponse, 1, 2); count];
     a.transport.send(posts(1));
-    assert_eq!(tasks() - idle, 1);
+    assert_eq!(tasks() - baseline_tasks, 1);
     a.transport.send(posts(9));
-    assert_eq!(tasks() - idle, 4, "four at a time");
+    assert_eq!(tasks() - baseline_tasks, 4, "four at a time");
     sleep(Duration::from_secs(1)).await;
     assert!(
-        tasks() - idle >= 4,
+        tasks() - baseline_tasks >= 4,
         "they wait for more, and so does the other side"
     );
     assert_eq!(net.opened(), 4);
     sleep(Duration::from_secs(10)).await;
-    assert_eq!(tasks(), idle);
+    assert_eq!(tasks(), baseline_tasks);
     a.stop().await;
     b.stop().await;
 }
 
 /// Posts an empty message from `from`, with its URL, to member 1.
 async fn introduce(net: &MemoryNetwork, from: u64, urls: &str) {
-    let to = PeerUrl::parse("http://127.0.0.1:1").unwrap();
-    let mut io = net.connect(&to, Duration::ZERO).await.unwrap();
+    let url = PeerUrl::parse("http://127.0.0.1:1").unwrap();
+    let mut io = net.connect(&url, Duration::ZERO).await.unwrap();
     let head = format!(
         "POST /raft HTTP/1.1\r\nHost: a\r\nX-Server-Version: 3.6.0\r\nX-Min-Cluster-Version: 3.0.0\r\n\
          X-Etcd-Cluster-ID: {}\r\nX-Server-From: {from}\r\nX-PeerURLs: {urls}\r\nContent-Length: 0\r\n\

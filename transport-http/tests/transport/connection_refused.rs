@@ -1,4 +1,4 @@
-//! When a peer is reported as refusing connections. The tests run in virtual time.
+//! Tests for the conditions under which a peer is reported as refusing connections. They run in virtual time.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -85,14 +85,14 @@ impl Member {
     }
 
     async fn is_refused_within(&mut self, limit: Duration) -> bool {
-        let refused =
+        let wait_for_refusal =
             async { while self.events.recv().await.unwrap() != RaftEvent::Refused(MemberId(2)) {} };
-        timeout(limit, refused).await.is_ok()
+        timeout(limit, wait_for_refusal).await.is_ok()
     }
 }
 
 /// Connects two members. Member 2 has a second URL, on which it does not listen.
-async fn pair(second_url: &str) -> (Member, Member) {
+async fn start_pair(second_url: &str) -> (Member, Member) {
     let network = MemoryNetwork::default();
     let mut one = Member::start(&network, 1);
     let urls = ["http://10.0.0.2:2380", second_url].map(String::from);
@@ -111,7 +111,7 @@ async fn pair(second_url: &str) -> (Member, Member) {
 
 #[tokio::test(start_paused = true)]
 async fn a_crash_is_reported_promptly_even_if_the_listener_closes_last() {
-    let (mut one, two) = pair("http://10.0.0.2:2381").await;
+    let (mut one, two) = start_pair("http://10.0.0.2:2381").await;
     *one.firewall.errors.lock() = vec![io::ErrorKind::ConnectionReset; 6];
     one.firewall.enabled.cancel();
     two.firewall.enabled.cancel();
@@ -124,7 +124,7 @@ async fn a_crash_is_reported_promptly_even_if_the_listener_closes_last() {
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_is_not_reported_while_its_own_stream_is_open() {
-    let (mut one, two) = pair("http://10.0.0.2:2381").await;
+    let (mut one, two) = start_pair("http://10.0.0.2:2381").await;
     one.firewall.enabled.cancel();
     assert!(!one.is_refused_within(LONG_WAIT).await);
     two.firewall.enabled.cancel();
@@ -133,7 +133,7 @@ async fn a_peer_is_not_reported_while_its_own_stream_is_open() {
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_is_not_reported_unless_all_its_urls_refuse() {
-    let (mut one, two) = pair("http://silent:2380").await;
+    let (mut one, two) = start_pair("http://silent:2380").await;
     one.firewall.enabled.cancel();
     two.firewall.enabled.cancel();
     assert!(!one.is_refused_within(LONG_WAIT).await);

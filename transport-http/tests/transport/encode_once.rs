@@ -1,4 +1,4 @@
-//! An entry is encoded once, for any number of followers, channels and positions.
+//! Each entry is encoded only once, regardless of the number of followers, their channels and their log positions.
 
 use crate::common::Member;
 use testkit::raftpb;
@@ -59,7 +59,7 @@ async fn every_entry_is_encoded_once_for_all_followers() {
     for id in 2..=6 {
         let member = Member::start(id).await;
         leader.add_peer(&member);
-        // The last follower requests no stream, so it gets all messages by the pipeline.
+        // The last follower requests no stream, so it receives all messages through the pipeline.
         if id < 6 {
             member.add_peer(&leader);
             member.wait_for_streams(1).await;
@@ -86,13 +86,13 @@ async fn every_entry_is_encoded_once_for_all_followers() {
             }
         }
         if round == 30 {
-            // A stream breaks, and raft continues from an earlier entry, in the full form.
+            // Break a stream. Raft then resumes from an earlier entry, which is sent in the full message encoding.
             let broken = &mut followers[1];
             broken.member.transport.remove_peer(leader.id);
-            let attached = attached_metric(broken);
-            leader.wait_for_metric(&attached, 0.0).await;
+            let attached_series = attached_metric(broken);
+            leader.wait_for_metric(&attached_series, 0.0).await;
             broken.member.add_peer(&leader);
-            leader.wait_for_metric(&attached, 1.0).await;
+            leader.wait_for_metric(&attached_series, 1.0).await;
             broken.position -= 20;
         }
     }

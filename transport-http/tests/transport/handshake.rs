@@ -12,14 +12,14 @@ use transport_http::{
 /// The first connection never finishes its handshake.
 struct StallFirstAcceptor {
     listener: TcpListener,
-    accepted: usize,
+    accepted_count: usize,
 }
 
 impl Acceptor for StallFirstAcceptor {
     async fn accept(&mut self, user_timeout: Duration) -> io::Result<Accepted> {
         let accepted = Acceptor::accept(&mut self.listener, user_timeout).await?;
-        self.accepted += 1;
-        if self.accepted > 1 {
+        self.accepted_count += 1;
+        if self.accepted_count > 1 {
             return Ok(accepted);
         }
         let remote = accepted.remote;
@@ -42,7 +42,7 @@ async fn a_stuck_handshake_times_out_without_blocking_other_connections() {
     let address = listener.local_addr().unwrap();
     let acceptor = StallFirstAcceptor {
         listener,
-        accepted: 0,
+        accepted_count: 0,
     };
     let short_handshake_timeout = |config: &mut transport_http::TransportConfig| {
         config.limits.handshake_timeout = Duration::from_millis(300)
@@ -66,10 +66,12 @@ async fn a_stuck_handshake_times_out_without_blocking_other_connections() {
 #[tokio::test]
 async fn tls_on_a_plaintext_port_is_counted_as_a_scheme_mismatch() {
     let member = Member::start(1).await;
-    let mut hello = RawConnection::connect(member.address).await;
+    let mut tls_client = RawConnection::connect(member.address).await;
     // The beginning of every TLS connection: a handshake record with version and length.
-    hello.write([0x16, 3, 1, 0, 200, 1, 0, 0, 196, 3, 3]).await;
-    assert!(!hello.fill().await, "the connection must be closed");
+    tls_client
+        .write([0x16, 3, 1, 0, 200, 1, 0, 0, 196, 3, 3])
+        .await;
+    assert!(!tls_client.fill().await, "the connection must be closed");
     let mismatches = "rafthttp_handshake_failures_total{side=accept,cause=scheme_mismatch}";
     member.wait_for_metric(mismatches, 1.0).await;
     // Other bytes that are not HTTP do not count as TLS.
@@ -108,11 +110,11 @@ async fn the_connection_limit_evicts_silent_connections_but_not_active_ones() {
     assert_eq!(probe(&mut active).await, 200);
     assert!(!silent[0].fill().await, "the oldest must be closed");
     // Two connections are active, so two of the silent ones remain.
-    let evicted = "rafthttp_handshake_failures_total{side=accept,cause=evicted}";
+    let evicted_metric = "rafthttp_handshake_failures_total{side=accept,cause=evicted}";
     member
         .recorder
-        .wait_until(evicted, |value| value >= 18.0)
+        .wait_until(evicted_metric, |value| value >= 18.0)
         .await;
-    assert_eq!(member.recorder.value(evicted), 18.0);
+    assert_eq!(member.recorder.value(evicted_metric), 18.0);
     member.stop().await;
 }

@@ -32,7 +32,7 @@ fn fast_redial(config: &mut TransportConfig) {
 }
 
 /// A member whose only peer is the test.
-async fn member(configure: impl FnOnce(&mut TransportConfig)) -> (Member, TcpListener) {
+async fn start_member(configure: impl FnOnce(&mut TransportConfig)) -> (Member, TcpListener) {
     let (listener, urls) = fake_peer().await;
     let member = Member::start_with(LOCAL, |config| {
         fast_redial(config);
@@ -43,7 +43,7 @@ async fn member(configure: impl FnOnce(&mut TransportConfig)) -> (Member, TcpLis
     (member, listener)
 }
 
-/// Messages for a stream of this kind, their encoded frames, and the end of each frame.
+/// Returns messages for a stream of this kind, their encoded frames, and the end offset of each frame.
 fn frames(kind: &str) -> (Vec<Message>, BytesMut, Vec<usize>) {
     let messages = if kind == "msgapp" {
         vec![
@@ -58,25 +58,25 @@ fn frames(kind: &str) -> (Vec<Message>, BytesMut, Vec<usize>) {
             message(MessageType::TimeoutNow, PEER, LOCAL),
         ]
     };
-    let (bytes, ends) = encode(kind, &messages);
-    (messages, bytes, ends)
+    let (bytes, frame_ends) = encode(kind, &messages);
+    (messages, bytes, frame_ends)
 }
 
-/// Encodes messages for a stream of this kind. Returns the end of each frame.
+/// Encodes messages for a stream of this kind. Returns the bytes and the end offset of each frame.
 fn encode(kind: &str, messages: &[Message]) -> (BytesMut, Vec<usize>) {
     let mut bytes = BytesMut::new();
-    let mut ends = Vec::new();
-    let mut compact = MsgAppEncoder::new();
-    let mut plain = MessageEncoder::new();
+    let mut frame_ends = Vec::new();
+    let mut msgapp_encoder = MsgAppEncoder::new();
+    let mut message_encoder = MessageEncoder::new();
     for message in messages {
         if kind == "msgapp" {
-            compact.encode(message, &mut bytes).unwrap();
+            msgapp_encoder.encode(message, &mut bytes).unwrap();
         } else {
-            plain.encode(message, &mut bytes).unwrap();
+            message_encoder.encode(message, &mut bytes).unwrap();
         }
-        ends.push(bytes.len());
+        frame_ends.push(bytes.len());
     }
-    (bytes, ends)
+    (bytes, frame_ends)
 }
 
 /// Resets a connection, as a crash does.
@@ -93,37 +93,40 @@ async fn assert_stream_works(member: &mut Member, listener: &TcpListener, kind: 
     raw.write(STREAM_OK).await;
     let (messages, bytes, _) = frames(kind);
     raw.write(encode_chunk(&bytes)).await;
-    let mut got = Vec::new();
-    while got.len() < messages.len() {
-        got.push(member.next_message().await);
+    let mut received = Vec::new();
+    while received.len() < messages.len() {
+        received.push(member.next_message().await);
     }
     // Control messages may overtake appends.
-    got.sort_by_key(|message| message.index);
+    received.sort_by_key(|message| message.index);
     let mut expected = messages;
     expected.sort_by_key(|message| message.index);
-    got.sort_by_key(|message| message.msg_type);
+    received.sort_by_key(|message| message.msg_type);
     expected.sort_by_key(|message| message.msg_type);
-    assert_eq!(got, expected, "{kind}");
+    assert_eq!(received, expected, "{kind}");
 }
 
 #[tokio::test]
 async fn a_stream_truncated_at_any_byte_delivers_its_complete_messages() {
     for kind in ["msgapp", "message"] {
-        let (mut a, listener) = member(|_| {}).await;
-        let (messages, bytes, ends) = frames(kind);
+        let (mut a, listener) = start_member(|_| {}).await;
+        let (messages, bytes, frame_ends) = frames(kind);
         let mut other_connections = Vec::new();
-        for cut in 0..=bytes.len() {
+        for cut_offset in 0..=bytes.len() {
             let (mut raw, _) = accept_stream(&listener, kind, &mut other_connections).await;
             raw.write(STREAM_OK).await;
-            raw.write(encode_chunk(&bytes[..cut])).await;
+            raw.write(encode_chunk(&bytes[..cut_offset])).await;
             drop(raw);
-            let complete_frames = ends.iter().filter(|end| **end <= cut).count();
-            let mut got = Vec::new();
-            while got.len() < complete_frames {
-                got.push(a.next_message().await);
+            let complete_frames = frame_ends.iter().filter(|end| **end <= cut_offset).count();
+            let mut received = Vec::new();
+            while received.len() < complete_frames {
+                received.push(a.next_message().await);
             }
             for message in &messages[..complete_frames] {
-                assert!(got.contains(message), "{kind} cut at {cut}: {got:?}");
+                assert!(
+                    received.contains(message),
+                    "{kind} cut at {cut_offset}: {received:?}"
+                );
             }
         }
         assert_stream_works(&mut a, &listener, kind).await;
@@ -135,13 +138,13 @@ async fn a_stream_truncated_at_any_byte_delivers_its_complete_messages() {
 #[tokio::test]
 async fn a_stream_reset_at_any_byte_delivers_no_spurious_message() {
     for kind in ["msgapp", "message"] {
-        let (mut a, listener) = member(|_| {}).await;
+        let (mut a, listener) = start_member(|_| {}).await;
         let (messages, bytes, _) = frames(kind);
         let response = [STREAM_OK.as_bytes(), &encode_chunk(&bytes)].concat();
         let mut other_connections = Vec::new();
-        for cut in 0..response.len() {
+        for cut_offset in 0..response.len() {
             let (mut raw, _) = accept_stream(&listener, kind, &mut other_connections).await;
-            raw.write(&response[..cut]).await;
+            raw.write(&response[..cut_offset]).await;
             reset(raw);
         }
         // The kernel may drop some messages at the reset. Those that arrive must be complete.
@@ -164,11 +167,11 @@ async fn a_stream_reset_at_any_byte_delivers_no_spurious_message() {
 #[tokio::test]
 async fn a_stream_stalled_mid_frame_is_closed_at_the_read_timeout() {
     for kind in ["msgapp", "message"] {
-        let (mut a, listener) = member(short_timeouts).await;
-        let (_, bytes, ends) = frames(kind);
+        let (mut a, listener) = start_member(short_timeouts).await;
+        let (_, bytes, frame_ends) = frames(kind);
         let (mut raw, _) = accept_stream(&listener, kind, &mut Vec::new()).await;
         raw.write(STREAM_OK).await;
-        raw.write(encode_chunk(&bytes[..ends[0] - 1])).await;
+        raw.write(encode_chunk(&bytes[..frame_ends[0] - 1])).await;
         assert!(!raw.fill().await, "closed by the reader");
         assert!(a.messages.try_recv().is_err());
         assert_stream_works(&mut a, &listener, kind).await;
@@ -178,7 +181,7 @@ async fn a_stream_stalled_mid_frame_is_closed_at_the_read_timeout() {
 
 #[tokio::test]
 async fn an_oversized_length_closes_a_message_stream_before_the_body_is_read() {
-    let (mut a, listener) = member(|_| {}).await;
+    let (mut a, listener) = start_member(|_| {}).await;
     let mut other_connections = Vec::new();
     for length in [u64::MAX, 1 << 63, (512 << 20) + 1] {
         let (mut raw, _) = accept_stream(&listener, "message", &mut other_connections).await;
@@ -192,7 +195,7 @@ async fn an_oversized_length_closes_a_message_stream_before_the_body_is_read() {
 
 #[tokio::test]
 async fn streams_with_versions_that_crash_etcd_are_rejected() {
-    let (mut a, listener) = member(|_| {}).await;
+    let (mut a, listener) = start_member(|_| {}).await;
     let mut other_connections = Vec::new();
     for version in [
         "3.6",
@@ -213,7 +216,7 @@ async fn streams_with_versions_that_crash_etcd_are_rejected() {
 }
 
 #[tokio::test]
-async fn corrupt_captures_of_real_members_only_close_the_stream() {
+async fn corrupted_etcd_stream_captures_only_close_the_stream() {
     const CORRUPTIONS: usize = 40;
     let mut rng = SmallRng::seed_from_u64(7);
     for (file, kind) in [
@@ -228,7 +231,7 @@ async fn corrupt_captures_of_real_members_only_close_the_stream() {
             .position(|bytes| bytes == b"HTTP/1.1 200")
             .unwrap();
         let (mut a, listener) =
-            member(|config| config.server_version = "3.7.0".parse().unwrap()).await;
+            start_member(|config| config.server_version = "3.7.0".parse().unwrap()).await;
         let mut other_connections = Vec::new();
         for _ in 0..CORRUPTIONS {
             let (mut raw, _) = accept_stream(&listener, kind, &mut other_connections).await;
@@ -275,9 +278,9 @@ async fn a_post_reset_at_any_byte_leaves_no_message_or_file() {
     snapshot_post.extend(encode_chunk(b"a database"));
     snapshot_post.extend(encode_chunk(b""));
     for full_request in [&post, &snapshot_post] {
-        for cut in 0..full_request.len() {
+        for cut_offset in 0..full_request.len() {
             let mut raw = RawConnection::connect(a.address).await;
-            raw.write(&full_request[..cut]).await;
+            raw.write(&full_request[..cut_offset]).await;
             reset(raw);
         }
     }
@@ -295,22 +298,22 @@ async fn a_post_reset_at_any_byte_leaves_no_message_or_file() {
 async fn a_bad_frame_logs_one_line_plus_the_peer_status_change() {
     let warnings = Warnings::for_target("");
     let _log_guard = tracing::subscriber::set_default(warnings.clone());
-    let (mut a, listener) = member(|_| {}).await;
+    let (mut a, listener) = start_member(|_| {}).await;
     let mut other_connections = Vec::new();
     let (mut raw, _) = accept_stream(&listener, "msgapp", &mut other_connections).await;
     raw.write(STREAM_OK).await;
     raw.write(encode_chunk(&[7])).await;
     assert!(!raw.fill().await);
     assert_stream_works(&mut a, &listener, "msgapp").await;
-    let logged = warnings.messages();
-    let count_lines = |text: &str| logged.iter().filter(|line| line.contains(text)).count();
+    let log_lines = warnings.messages();
+    let count_lines = |text: &str| log_lines.iter().filter(|line| line.contains(text)).count();
     assert_eq!(
         count_lines("lost TCP streaming connection"),
         1,
-        "{logged:?}"
+        "{log_lines:?}"
     );
-    assert_eq!(count_lines("peer became inactive"), 1, "{logged:?}");
-    assert_eq!(logged.len(), 2, "{logged:?}");
+    assert_eq!(count_lines("peer became inactive"), 1, "{log_lines:?}");
+    assert_eq!(log_lines.len(), 2, "{log_lines:?}");
     // Many more lost streams add only a few lines.
     for _ in 0..50 {
         let (mut raw, _) = accept_stream(&listener, "msgapp", &mut other_connections).await;
@@ -318,12 +321,12 @@ async fn a_bad_frame_logs_one_line_plus_the_peer_status_change() {
         raw.write(encode_chunk(&[7])).await;
         assert!(!raw.fill().await);
     }
-    let logged = warnings.messages();
-    let lost = logged
+    let log_lines = warnings.messages();
+    let lost_count = log_lines
         .iter()
         .filter(|line| line.contains("lost TCP streaming connection"))
         .count();
-    assert!(lost <= 3, "{lost} lines: {logged:?}");
+    assert!(lost_count <= 3, "{lost_count} lines: {log_lines:?}");
     a.stop().await;
 }
 

@@ -49,7 +49,7 @@ async fn with_timeout<T>(event: impl Future<Output = T>) -> T {
         .unwrap()
 }
 
-async fn pair() -> (Endpoint, Endpoint) {
+async fn start_pair() -> (Endpoint, Endpoint) {
     let mut one = Endpoint::start(ONE).await;
     let two = Endpoint::start(TWO).await;
     one.transport.add_peer(TWO, &two.urls).unwrap();
@@ -60,8 +60,8 @@ async fn pair() -> (Endpoint, Endpoint) {
 }
 
 #[tokio::test]
-async fn try_send_returns_what_it_has_not_queued() {
-    let (one, _two) = pair().await;
+async fn try_send_returns_rejected_messages_with_their_reasons() {
+    let (one, _two) = start_pair().await;
     one.transport.add_peer(MemberId(3), &one.urls).unwrap();
     one.transport.pause();
     let sent = vec![
@@ -97,8 +97,8 @@ async fn try_send_returns_what_it_has_not_queued() {
 }
 
 #[tokio::test]
-async fn events_and_statistics_follow_a_peer() {
-    let (mut one, mut two) = pair().await;
+async fn link_events_and_peer_stats_reflect_peer_state() {
+    let (mut one, mut two) = start_pair().await;
     // The first message may be sent on a stream that is being replaced.
     with_timeout(async {
         while two.transport.peer_stats(ONE).unwrap().received_bytes < 1000
@@ -113,11 +113,11 @@ async fn events_and_statistics_follow_a_peer() {
     .await;
 
     two.transport.stop().await;
-    let down = |event| match event {
+    let down_cause = |event| match event {
         LinkEvent::Down { peer: TWO, cause } => Some(cause),
         _ => None,
     };
-    assert!(!one.wait_for_link_event(down).await.is_empty());
+    assert!(!one.wait_for_link_event(down_cause).await.is_empty());
     assert!(one.transport.peer_stats(TWO).unwrap().last_error.is_some());
     assert_eq!(one.transport.peer_stats(MemberId(9)), None);
     while with_timeout(two.links.recv()).await.is_some() {}
@@ -125,7 +125,7 @@ async fn events_and_statistics_follow_a_peer() {
 
 #[tokio::test]
 async fn a_removed_member_is_notified_and_cannot_be_added_again() {
-    let (one, two) = pair().await;
+    let (one, two) = start_pair().await;
     one.transport.remove_member(TWO);
     let error = with_timeout(two.transport.critical_error()).await;
     assert_eq!(error, CriticalError::Removed { by: ONE });
@@ -138,14 +138,14 @@ async fn a_removed_member_is_notified_and_cannot_be_added_again() {
 
 #[tokio::test]
 async fn the_default_sink_accepts_a_snapshot_without_a_database() {
-    let (one, mut two) = pair().await;
+    let (one, mut two) = start_pair().await;
     one.transport
         .send_snapshot(OutgoingSnapshot::without_database(snapshot(1, 2, 5)));
     while with_timeout(two.events.recv()).await.unwrap() != RaftEvent::Message(snapshot(1, 2, 5)) {}
 }
 
 #[tokio::test]
-async fn the_sender_of_a_database_learns_that_the_receiver_has_no_sink() {
+async fn snapshot_failure_reports_that_the_receiver_has_no_sink() {
     struct Database(&'static [u8]);
     impl SnapshotSource for Database {
         fn len(&self) -> u64 {
@@ -156,17 +156,17 @@ async fn the_sender_of_a_database_learns_that_the_receiver_has_no_sink() {
             io::Read::read(&mut self.0, buf)
         }
     }
-    let (mut one, _two) = pair().await;
+    let (mut one, _two) = start_pair().await;
     one.transport.send_snapshot(OutgoingSnapshot {
         message: snapshot(1, 2, 5),
         source: Box::new(Database(b"rows")),
         done: None,
     });
-    let failed = |event| match event {
+    let failure_cause = |event| match event {
         LinkEvent::SnapshotFailed { peer: TWO, cause } => Some(cause),
         _ => None,
     };
-    let cause = one.wait_for_link_event(failed).await;
+    let cause = one.wait_for_link_event(failure_cause).await;
     assert!(cause.contains("snapshot_sink"), "{cause}");
 }
 

@@ -1,4 +1,4 @@
-//! The port that a transport opens itself.
+//! Tests for the peer port opened by `Transport::listen`.
 
 use crate::common::{
     CLUSTER,
@@ -17,9 +17,9 @@ async fn a_port_serves_members_until_the_transport_stops() {
     let urls = ["http://127.0.0.1:1".to_owned()];
     transport.add_peer(MemberId(2), &urls).unwrap();
 
-    let mut other = RawConnection::connect(address).await;
-    other.write(request("GET", "/version", &[])).await;
-    assert_eq!(other.read_head().await.unwrap().status(), 404);
+    let mut client = RawConnection::connect(address).await;
+    client.write(request("GET", "/version", &[])).await;
+    assert_eq!(client.read_head().await.unwrap().status(), 404);
     let (mut stream, head) = open_stream(address, "message", 2, 1).await;
     assert_eq!(head.status(), 200);
 

@@ -75,8 +75,9 @@ async fn a_black_holed_link_recovers_after_the_read_timeout() {
         let elapsed = started.elapsed();
         assert!(elapsed > READ_TIMEOUT / 2, "the link was dead: {elapsed:?}");
     }
-    let silent = "rafthttp_reconnects_total{Remote=2,stream=streamMsg,cause=silent}";
-    assert!(a.metric(silent) >= 2.0);
+    let silent_reconnects_metric =
+        "rafthttp_reconnects_total{Remote=2,stream=streamMsg,cause=silent}";
+    assert!(a.metric(silent_reconnects_metric) >= 2.0);
     a.stop().await;
     b.stop().await;
 }
@@ -90,16 +91,15 @@ fn run(line: &str) {
 
 #[test]
 #[ignore = "needs ip and namespaces"]
-fn a_stream_whose_bytes_nobody_acknowledges_ends_by_tcp_user_timeout() {
-    const NAME: &str =
-        "liveness::a_stream_whose_bytes_nobody_acknowledges_ends_by_tcp_user_timeout";
+fn tcp_user_timeout_closes_a_stream_with_unacknowledged_bytes() {
+    const NAME: &str = "liveness::tcp_user_timeout_closes_a_stream_with_unacknowledged_bytes";
     if std::env::var_os(IN_NAMESPACE_ENV).is_some() {
         return run_in_network_namespace();
     }
-    let test = std::env::current_exe().unwrap();
+    let test_binary = std::env::current_exe().unwrap();
     let child_output = Command::new("unshare")
         .args(["--net", "--map-root-user"])
-        .arg(test)
+        .arg(test_binary)
         .args(["--exact", NAME, "--ignored", "--nocapture"])
         .env(IN_NAMESPACE_ENV, "1")
         .output()
@@ -113,8 +113,8 @@ fn a_stream_whose_bytes_nobody_acknowledges_ends_by_tcp_user_timeout() {
     );
 }
 
-/// Switches off the loopback device, so that packets are lost silently. The stream writes so little that the socket's
-/// buffer takes it, so no write fails.
+/// Brings the loopback device down, so that packets are lost silently. The stream writes so little that it all fits in
+/// the socket buffer, so no write fails.
 fn run_in_network_namespace() {
     run("ip link set lo up");
     let runtime = tokio::runtime::Builder::new_current_thread();
@@ -124,14 +124,14 @@ fn run_in_network_namespace() {
         a.add_peer_at_port(2, 1);
         let (mut stream, _) = open_stream(a.address, "message", 2, 1).await;
         stream.read_chunk().await.unwrap();
-        let attached = "rafthttp_stream_attached{Remote=2,stream=streamMsg}";
-        assert_eq!(a.metric(attached), 1.0);
+        let attached_metric = "rafthttp_stream_attached{Remote=2,stream=streamMsg}";
+        assert_eq!(a.metric(attached_metric), 1.0);
         // While the device is up, link heartbeats are acknowledged.
         tokio::time::sleep(READ_TIMEOUT * 2).await;
-        assert_eq!(a.metric(attached), 1.0);
+        assert_eq!(a.metric(attached_metric), 1.0);
         run("ip link set lo down");
-        // Without the option, the kernel would retransmit for a quarter of an hour.
-        a.wait_for_metric(attached, 0.0).await;
+        // Without `TCP_USER_TIMEOUT`, the kernel would retransmit for 15 minutes.
+        a.wait_for_metric(attached_metric, 0.0).await;
         a.stop().await;
     });
 }

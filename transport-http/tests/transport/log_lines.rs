@@ -22,16 +22,19 @@ struct Log {
 impl Log {
     fn capture() -> Log {
         let lines = Warnings::for_target("transport_http");
-        // With a single subscriber, tracing would let the thread of another test disable a line permanently.
-        let second = Dispatch::new(Warnings::for_target(""));
-        let _guards = (second, tracing::subscriber::set_default(lines.clone()));
+        // With a single subscriber, tracing would let another test's thread disable a log line permanently.
+        let second_subscriber = Dispatch::new(Warnings::for_target(""));
+        let _guards = (
+            second_subscriber,
+            tracing::subscriber::set_default(lines.clone()),
+        );
         Log { lines, _guards }
     }
 
     /// The field values of each line with this message.
     fn fields_for(&self, message: &str) -> Vec<String> {
         let lines = self.lines.messages().into_iter().zip(self.lines.texts());
-        let matching = lines.filter(|(logged, _)| logged == message);
+        let matching = lines.filter(|(logged_message, _)| logged_message == message);
         matching.map(|(_, values)| values).collect()
     }
 
@@ -157,7 +160,7 @@ async fn rejected_posts_and_snapshots_are_logged() {
         ),
     ] {
         *member.raft.process_result.lock().unwrap() = Err(error);
-        // An envelope is the message after eight bytes of length.
+        // An envelope is an 8-byte length prefix followed by the message.
         assert_eq!(post(&member, "/raft", &[], &vote[8..]).await, 500);
         log.wait_for(expected).await;
     }
@@ -165,7 +168,10 @@ async fn rejected_posts_and_snapshots_are_logged() {
 }
 
 /// Lets a misconfigured member dial and post to another one. Returns the field values of both `expected` lines.
-async fn rejected_by(configure: fn(&mut TransportConfig), expected: [&str; 2]) -> [String; 2] {
+async fn rejection_log_fields(
+    configure: fn(&mut TransportConfig),
+    expected: [&str; 2],
+) -> [String; 2] {
     let log = Log::capture();
     let member = Member::start_with(1, configure).await;
     let other = Member::start(2).await;
@@ -188,7 +194,9 @@ async fn the_sender_logs_the_id_of_the_other_cluster() {
         "request sent was ignored due to cluster ID mismatch",
         "request sent was ignored by remote peer due to cluster ID mismatch",
     ];
-    for values in rejected_by(|config| config.cluster_id = ClusterId(0xabc), expected).await {
+    for values in
+        rejection_log_fields(|config| config.cluster_id = ClusterId(0xabc), expected).await
+    {
         assert!(values.contains(&format!("\"{CLUSTER}\"")), "{values}");
     }
 }
@@ -200,7 +208,7 @@ async fn the_sender_logs_an_incompatible_version() {
         "request sent was ignored by remote peer due to server version incompatibility",
     ];
     let too_old = |config: &mut TransportConfig| config.server_version = "2.3.0".parse().unwrap();
-    for values in rejected_by(too_old, expected).await {
+    for values in rejection_log_fields(too_old, expected).await {
         assert!(values.contains("incompatible version"), "{values}");
     }
 }
@@ -224,20 +232,22 @@ async fn a_stream_that_breaks_is_logged_by_its_writer() {
 async fn full_buffers_are_logged_on_both_sides() {
     let log = Log::capture();
     let (a, b) = start_pair().await;
-    // The receiver's raft takes no more messages.
+    // Block the receiver's Raft from accepting more messages.
     b.raft.gate.forget_permits(usize::MAX);
-    let received =
+    let receive_buffer_full =
         "dropped internal Raft message since receiving buffer is full (overloaded network)";
-    let sent = "dropped internal Raft message since sending buffer is full";
+    let send_buffer_full = "dropped internal Raft message since sending buffer is full";
     let large = append(1, 2, 1, 1 << 20);
     let flood = async {
-        while log.fields_for(received).is_empty() || log.fields_for(sent).is_empty() {
+        while log.fields_for(receive_buffer_full).is_empty()
+            || log.fields_for(send_buffer_full).is_empty()
+        {
             a.transport.send(vec![large.clone(); 8]);
             tokio::task::yield_now().await;
         }
     };
     with_timeout("both buffers to fill", flood).await;
-    for expected in [received, sent] {
+    for expected in [receive_buffer_full, send_buffer_full] {
         assert!(log.wait_for(expected).await.contains("\"MsgApp\""));
     }
     a.stop().await;

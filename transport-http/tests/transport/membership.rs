@@ -39,16 +39,17 @@ async fn messages_are_routed_to_their_recipient() {
         message_to(2, 6),
     ]);
     // The messages may take different channels, so the order may vary.
-    let mut got = vec![
+    let mut terms = vec![
         members[1].next_message().await.term,
         members[1].next_message().await.term,
     ];
-    got.sort_unstable();
-    assert_eq!(got, [2, 6]);
+    terms.sort_unstable();
+    assert_eq!(terms, [2, 6]);
     assert_eq!(members[2].next_message().await.term, 4);
     // One message to an unknown member, and one to the sender itself.
-    let unknown = "rafthttp_dropped_messages_total{Remote=unknown,queue=none,reason=unknown_peer}";
-    assert_eq!(members[0].recorder.value(unknown), 2.0);
+    let unknown_peer_metric =
+        "rafthttp_dropped_messages_total{Remote=unknown,queue=none,reason=unknown_peer}";
+    assert_eq!(members[0].recorder.value(unknown_peer_metric), 2.0);
     for member in members {
         member.stop().await;
     }
@@ -195,7 +196,7 @@ async fn a_sender_that_introduces_itself_becomes_a_remote() {
     assert!(!reaches(&a, 66, &listener).await, "it was removed");
     introduce(&a, 1, &urls).await;
     assert!(!reaches(&a, 1, &listener).await, "that is ourselves");
-    // Remotes that the owner adds are not limited.
+    // Remotes that the application adds do not count towards the limit.
     a.transport.add_remote(MemberId(8), &[urls]).unwrap();
     assert!(reaches(&a, 8, &listener).await);
     a.transport.cut_peer(MemberId(8));
@@ -224,7 +225,7 @@ async fn removing_a_member_drops_the_remote_it_introduced() {
 #[tokio::test]
 async fn dropping_a_transport_stops_its_tasks() {
     let metrics = || tokio::runtime::Handle::current().metrics();
-    let idle = metrics().num_alive_tasks();
+    let baseline_tasks = metrics().num_alive_tasks();
     let config = TransportConfig::new(MemberId(1), common::CLUSTER);
     let transport = Transport::start(config, std::sync::Arc::new(NoopRaft)).unwrap();
     transport
@@ -233,10 +234,10 @@ async fn dropping_a_transport_stops_its_tasks() {
     transport
         .add_remote(MemberId(3), &url("http://127.0.0.1:1"))
         .unwrap();
-    assert!(metrics().num_alive_tasks() > idle + 5);
+    assert!(metrics().num_alive_tasks() > baseline_tasks + 5);
     drop(transport);
     with_timeout("every task to end", async {
-        while metrics().num_alive_tasks() > idle {
+        while metrics().num_alive_tasks() > baseline_tasks {
             tokio::task::yield_now().await;
         }
     })
@@ -262,7 +263,7 @@ async fn a_peer_is_preferred_to_a_remote_with_the_same_id() {
 
 #[tokio::test]
 async fn stopping_joins_every_task_and_is_final() {
-    let idle = tokio::runtime::Handle::current()
+    let baseline_tasks = tokio::runtime::Handle::current()
         .metrics()
         .num_alive_tasks();
     let (a, b) = start_pair().await;
@@ -271,7 +272,7 @@ async fn stopping_joins_every_task_and_is_final() {
             .metrics()
             .num_alive_tasks()
     };
-    assert!(tasks() > idle + 10, "{}", tasks());
+    assert!(tasks() > baseline_tasks + 10, "{}", tasks());
     let transport = a.transport.clone();
     let address = a.address;
     transport.stop().await;
@@ -296,7 +297,7 @@ async fn stopping_joins_every_task_and_is_final() {
     a.stop().await;
     b.stop().await;
     with_timeout("every task to end", async {
-        while tasks() > idle {
+        while tasks() > baseline_tasks {
             tokio::task::yield_now().await;
         }
     })

@@ -116,16 +116,16 @@ async fn dropped_posts_are_counted_by_reason() {
             .await;
         raw.write([8, kind]).await;
         assert_eq!(raw.read_head().await.unwrap().status(), status, "{reason}");
-        let dropped =
+        let dropped_metric =
             format!("rafthttp_dropped_messages_total{{Remote=unknown,queue=post,reason={reason}}}");
-        assert_eq!(member.recorder.value(&dropped), 1.0, "{reason}");
+        assert_eq!(member.recorder.value(&dropped_metric), 1.0, "{reason}");
     }
-    let rejected = "rafthttp_refused_requests_total{endpoint=message,cause=raft}";
-    assert_eq!(member.recorder.value(rejected), 1.0);
+    let rejected_metric = "rafthttp_refused_requests_total{endpoint=message,cause=raft}";
+    assert_eq!(member.recorder.value(rejected_metric), 1.0);
     let (_, head) = open_stream(member.address, "message", 2, 1).await;
     assert_eq!(head.status(), 404);
-    let rejected = "rafthttp_refused_requests_total{endpoint=stream,cause=sender_not_found}";
-    assert_eq!(member.recorder.value(rejected), 1.0);
+    let rejected_metric = "rafthttp_refused_requests_total{endpoint=stream,cause=sender_not_found}";
+    assert_eq!(member.recorder.value(rejected_metric), 1.0);
     member.stop().await;
 }
 
@@ -143,27 +143,36 @@ async fn stream_messages_that_raft_rejects_are_counted() {
 #[tokio::test]
 async fn stream_reconnects_and_flushes_are_counted_by_cause() {
     let (a, b) = common::start_pair().await;
-    let drained = "rafthttp_flushes_total{stream=streamMsg,cause=drained}";
-    let heartbeat = "rafthttp_flushes_total{stream=streamMsg,cause=heartbeat}";
-    assert_eq!(a.metric(drained), 0.0);
-    assert!(a.metric(heartbeat) >= 1.0, "with the headers");
+    let drained_metric = "rafthttp_flushes_total{stream=streamMsg,cause=drained}";
+    let heartbeat_metric = "rafthttp_flushes_total{stream=streamMsg,cause=heartbeat}";
+    assert_eq!(a.metric(drained_metric), 0.0);
+    assert!(a.metric(heartbeat_metric) >= 1.0, "with the headers");
     (a.transport).send(vec![message(MessageType::TimeoutNow, 1, 2)]);
-    a.wait_for_metric(drained, 1.0).await;
-    let waits = "rafthttp_queue_wait_seconds{queue=streamMsg}";
-    assert_eq!(a.metric(waits), 1.0);
+    a.wait_for_metric(drained_metric, 1.0).await;
+    let queue_wait_metric = "rafthttp_queue_wait_seconds{queue=streamMsg}";
+    assert_eq!(a.metric(queue_wait_metric), 1.0);
     // The stream ends with a complete response, and the peer stays removed.
     b.stop().await;
     let reconnects = "rafthttp_reconnects_total{Remote=2,stream=streamMsg,cause=ended}";
     a.wait_for_metric(reconnects, 1.0).await;
-    let failed = "rafthttp_dial_failures_total{Remote=2,stream=streamMsg,cause=connect}";
-    a.recorder.wait_until(failed, |dials| dials >= 1.0).await;
+    let dial_failures_metric =
+        "rafthttp_dial_failures_total{Remote=2,stream=streamMsg,cause=connect}";
+    a.recorder
+        .wait_until(dial_failures_metric, |dials| dials >= 1.0)
+        .await;
     a.stop().await;
 }
 
 #[test]
 fn histogram_buckets_match_etcd() {
     let buckets = histogram_buckets();
-    let buckets_for = |name: &str| &buckets.iter().find(|(known, _)| *known == name).unwrap().1;
+    let buckets_for = |name: &str| {
+        &buckets
+            .iter()
+            .find(|(metric_name, _)| *metric_name == name)
+            .unwrap()
+            .1
+    };
     let round_trip = buckets_for("etcd_network_peer_round_trip_time_seconds");
     assert_eq!(
         (round_trip.len(), round_trip[0], round_trip[15]),
@@ -193,12 +202,17 @@ async fn the_default_recorder_is_the_global_one() {
     let recorder = testkit::recorder::TestRecorder::default();
     let (transport, _events) = metrics::with_local_recorder(&recorder, || {
         let config = TransportConfig::new(MemberId(1), common::CLUSTER);
-        let started = Transport::start_with_events(config).unwrap();
+        let transport_and_events = Transport::start_with_events(config).unwrap();
         let urls = ["http://127.0.0.1:1".to_owned()];
-        started.0.add_peer(MemberId(2), &urls).unwrap();
-        started
+        transport_and_events.0.add_peer(MemberId(2), &urls).unwrap();
+        transport_and_events
     });
     let name = "etcd_network_active_peers{Local=1,Remote=2}";
-    assert!(recorder.names().iter().any(|known| known == name));
+    assert!(
+        recorder
+            .names()
+            .iter()
+            .any(|metric_name| metric_name == name)
+    );
     transport.stop().await;
 }

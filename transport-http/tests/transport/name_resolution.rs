@@ -1,4 +1,5 @@
-//! Which address a request uses when a peer's URL has a host name. The test plays the peer and the name server.
+//! Tests which address a request uses when a peer's URL has a host name. The test acts as both the peer and the name
+//! server.
 
 use std::{
     io,
@@ -102,15 +103,15 @@ impl Link {
 async fn serve(listener: &TcpListener, path: &str, other_connections: &mut Vec<RawConnection>) {
     loop {
         let mut raw = RawConnection::accept(listener).await;
-        let is_wanted = raw
+        let path_matches = raw
             .read_head()
             .await
             .is_some_and(|head| head.path() == path);
-        if is_wanted {
+        if path_matches {
             raw.write(encode_response("200 OK", "", "")).await;
         }
         other_connections.push(raw);
-        if is_wanted {
+        if path_matches {
             return;
         }
     }

@@ -10,12 +10,12 @@ use transport_core::{
 
 /// Makes the next calls of this member's raft panic.
 fn inject_panics(member: &Member, calls: usize) {
-    member.raft.panics.store(calls, SeqCst);
+    member.raft.remaining_panics.store(calls, SeqCst);
 }
 
 async fn wait_for_panics(member: &Member) {
     let all_panicked = async {
-        while member.raft.panics.load(SeqCst) > 0 {
+        while member.raft.remaining_panics.load(SeqCst) > 0 {
             tokio::task::yield_now().await;
         }
     };
@@ -23,7 +23,7 @@ async fn wait_for_panics(member: &Member) {
 }
 
 #[tokio::test]
-async fn messages_after_one_that_raft_panicked_on_are_delivered() {
+async fn later_messages_are_delivered_after_raft_panics() {
     let (a, mut b) = start_pair().await;
     for kind in [MessageType::Append, MessageType::Propose] {
         inject_panics(&b, 1);
@@ -34,8 +34,8 @@ async fn messages_after_one_that_raft_panicked_on_are_delivered() {
         a.send(message(kind, 1, 2));
         assert_eq!(b.next_message().await, message(kind, 1, 2));
     }
-    let rejected = "rafthttp_dropped_messages_total{Remote=1,queue=receive,reason=refused}";
-    b.wait_for_metric(rejected, 1.0).await;
+    let rejected_metric = "rafthttp_dropped_messages_total{Remote=1,queue=receive,reason=refused}";
+    b.wait_for_metric(rejected_metric, 1.0).await;
     a.stop().await;
     b.stop().await;
 }

@@ -27,7 +27,7 @@ async fn expect_proposals(member: &mut Member, count: u64) {
 }
 
 /// Starts two members. Without streams, the first one posts its messages.
-async fn members(net: &MemoryNetwork, has_streams: bool) -> (Member, Member) {
+async fn start_members(net: &MemoryNetwork, has_streams: bool) -> (Member, Member) {
     if has_streams {
         return start_pair(net).await;
     }
@@ -40,7 +40,7 @@ async fn members(net: &MemoryNetwork, has_streams: bool) -> (Member, Member) {
 #[tokio::test(start_paused = true)]
 async fn peer_stats_report_the_queue_depth() {
     for has_streams in [true, false] {
-        let (a, mut b) = members(&MemoryNetwork::default(), has_streams).await;
+        let (a, mut b) = start_members(&MemoryNetwork::default(), has_streams).await;
         a.transport.send(proposals(10));
         let stats = a.transport.peer_stats(b.id).unwrap();
         assert_eq!(stats.queued_messages, 10);
@@ -52,7 +52,7 @@ async fn peer_stats_report_the_queue_depth() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_call_adds_a_peer_or_updates_it() {
+async fn add_or_update_peer_adds_a_peer_and_then_updates_its_urls() {
     let net = MemoryNetwork::default();
     let a = start_member(&net, 1);
     let [mut old, mut new] = [2, 3].map(|port| start_member(&net, port));
@@ -68,7 +68,7 @@ async fn one_call_adds_a_peer_or_updates_it() {
 
 #[tokio::test(start_paused = true)]
 async fn no_proposal_is_lost_while_streams_attach() {
-    let (a, mut b) = members(&MemoryNetwork::default(), false).await;
+    let (a, mut b) = start_members(&MemoryNetwork::default(), false).await;
     a.transport.send(proposals(1000));
     b.add_peer(&a);
     expect_proposals(&mut b, 1000).await;
@@ -80,16 +80,17 @@ async fn a_backlog_of_proposals_is_bounded_and_dropped_when_the_connection_fails
     a.add_peer_at_port(2, 2);
     assert_eq!(a.transport.try_send(proposals(4097)).len(), 1);
     assert!(a.transport.try_send(vec![append(1, 2, 1, 1)]).is_empty());
-    let lost = "rafthttp_dropped_messages_total{Remote=2,queue=pipeline,reason=connection_lost}";
+    let lost_metric =
+        "rafthttp_dropped_messages_total{Remote=2,queue=pipeline,reason=connection_lost}";
     a.recorder
-        .wait_until(lost, |messages| messages > 4000.0)
+        .wait_until(lost_metric, |messages| messages > 4000.0)
         .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn messages_sent_just_before_a_stop_are_delivered() {
     for has_streams in [true, false] {
-        let (a, mut b) = members(&MemoryNetwork::default(), has_streams).await;
+        let (a, mut b) = start_members(&MemoryNetwork::default(), has_streams).await;
         // With streams, the receiver processes nothing until the sender is gone.
         let permits = b
             .raft

@@ -18,9 +18,9 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn every_member_of_the_example_reads_the_put() {
-    let (done, outcome) = mpsc::channel();
+    let (outcome_tx, outcome) = mpsc::channel();
     // The example has a runtime of its own.
-    thread::spawn(move || done.send(example::main().map_err(|error| error.to_string())));
+    thread::spawn(move || outcome_tx.send(example::main().map_err(|error| error.to_string())));
     assert_eq!(outcome.recv_timeout(TIMEOUT), Ok(Ok(())));
 }
 
@@ -70,7 +70,7 @@ fn messages_that_cannot_be_converted_are_errors() {
 }
 
 #[test]
-fn a_new_node_survives_a_candidate_of_lower_priority() {
+fn a_pre_vote_with_lower_priority_does_not_panic_a_node_in_term_zero() {
     for (priority, votes) in [(1, 0), (2, 1)] {
         let mut node = member::raft_node(1);
         node.set_priority(2);

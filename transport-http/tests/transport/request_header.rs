@@ -27,7 +27,7 @@ async fn every_request_has_the_header_and_no_error_shows_its_value() {
     let (listener, urls) = fake_peer().await;
     let mut config = TransportConfig::new(MemberId(2), CLUSTER);
     config.snapshot_sink = Arc::new(SnapDir::new(dir.path(), &config.recorder));
-    let (mounted, _events) = Transport::start_with_events(config).unwrap();
+    let (transport, _events) = Transport::start_with_events(config).unwrap();
     let (requests_tx, mut requests) = mpsc::unbounded_channel();
     let check = middleware::map_request(move |request: Request| {
         let key = request.headers().get(API_KEY).cloned();
@@ -36,7 +36,7 @@ async fn every_request_has_the_header_and_no_error_shows_its_value() {
         let rejection = (StatusCode::UNAUTHORIZED, format!("bad key {key:?}"));
         async move { is_valid.then_some(request).ok_or(rejection) }
     });
-    let routes = Router::new().fallback_service(mounted).layer(check);
+    let routes = Router::new().fallback_service(transport).layer(check);
     tokio::spawn(axum::serve(listener, routes).into_future());
     let path = dir.path().join("state");
     std::fs::write(&path, "state").unwrap();
@@ -63,14 +63,14 @@ async fn every_request_has_the_header_and_no_error_shows_its_value() {
     while !missing.is_empty() {
         let (path, is_valid) = with_timeout("a request", requests.recv()).await.unwrap();
         assert!(is_valid, "{path}");
-        missing.retain(|missing| *missing != path);
+        missing.retain(|missing_path| *missing_path != path);
     }
 
-    let rejected = member_with_key(3, "old secret").await;
-    let mut links = rejected.transport.link_events();
-    send_snapshot(&rejected);
+    let unauthorized_member = member_with_key(3, "old secret").await;
+    let mut links = unauthorized_member.transport.link_events();
+    send_snapshot(&unauthorized_member);
     let failure = with_timeout("a failure", links.recv()).await;
-    let debug_output = format!("{failure:?} {:?}", rejected.transport);
+    let debug_output = format!("{failure:?} {:?}", unauthorized_member.transport);
     assert!(
         debug_output.contains("401 Unauthorized") && !debug_output.contains("secret"),
         "{debug_output}"
@@ -82,7 +82,7 @@ async fn a_reserved_protocol_header_is_rejected() {
     for name in ["Content-Length", "X-Raft-Wrapped", "X-Snapshot-Offset"] {
         let mut config = TransportConfig::new(MemberId(1), CLUSTER);
         config.set_request_header(name.parse().unwrap(), 1.into());
-        let started = Transport::start_with_events(config);
-        assert!(matches!(started, Err(StartError::ReservedHeader(_))));
+        let result = Transport::start_with_events(config);
+        assert!(matches!(result, Err(StartError::ReservedHeader(_))));
     }
 }

@@ -31,9 +31,9 @@ async fn send_outside_the_runtime_handles_a_full_socket() {
     let transport = a.transport.clone();
     // No task runs until the thread has exited, so no bytes are read.
     let indexes = 1..=2 * CONNECTION_BYTES_MAX as u64 / 1024;
-    let sent = indexes.clone();
+    let indexes_to_send = indexes.clone();
     let caller = std::thread::spawn(move || {
-        sent.for_each(|index| transport.send(vec![append(1, 2, index, 1024)]));
+        indexes_to_send.for_each(|index| transport.send(vec![append(1, 2, index, 1024)]));
     });
     assert!(caller.join().is_ok(), "send panicked");
     for index in indexes {

@@ -52,7 +52,7 @@ fn stream_path(kind: &str, from: u64) -> String {
 }
 
 /// All test cases. A test listener accepts connections at `urls`.
-fn table(urls: &str) -> Vec<Case> {
+fn all_cases(urls: &str) -> Vec<Case> {
     [
         cases::compatibility(),
         stream::cases(urls),
@@ -66,7 +66,7 @@ fn table(urls: &str) -> Vec<Case> {
     .collect()
 }
 
-async fn member() -> (Member, tempfile::TempDir) {
+async fn start_member() -> (Member, tempfile::TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let recorder = testkit::recorder::TestRecorder::default();
     let sink = Arc::new(SnapDir::new(dir.path(), &SharedRecorder::new(recorder)));
@@ -94,9 +94,9 @@ async fn assert_reachable(member: &Member, to: u64, listener: &TcpListener, labe
 /// No response has status 403, which an etcd member interprets as its own removal. etcd has no test for this.
 #[tokio::test]
 async fn the_peer_port_enforces_every_handler_rule() {
-    let (mut member, _dir) = member().await;
+    let (mut member, _dir) = start_member().await;
     let (listener, urls) = fake_peer().await;
-    let table = table(&urls[0]);
+    let table = all_cases(&urls[0]);
     for case in &table {
         let label = case.label();
         *member.raft.process_result.lock().unwrap() = case.raft_result.clone();

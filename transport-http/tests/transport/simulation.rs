@@ -67,25 +67,28 @@ fn simulate_all(
     snapshots_min: u64,
     expected: &[(Channel, Class)],
 ) {
-    let first = env_or("SIMULATION_FIRST_SEED", 1);
-    for seed in first..first + env_or("SIMULATION_SEEDS", 1) {
+    let first_seed = env_or("SIMULATION_FIRST_SEED", 1);
+    for seed in first_seed..first_seed + env_or("SIMULATION_SEEDS", 1) {
         let started = Instant::now();
         let simulation = simulate(seed, duration, use_tls);
         let mut ledger = simulation.ledger.lock();
-        ledger.recoveries.sort_unstable();
-        let recovered = ledger.recoveries.len();
+        ledger.recovery_times.sort_unstable();
+        let recovery_count = ledger.recovery_times.len();
         let (accepted, failed) = ledger.snapshots.outcomes;
         println!(
             "seed {seed}: {:?}; {:?}; {:?}; {accepted} snapshots accepted, {failed} failed; \
-             {recovered} recoveries, median {} ms, longest {} ms",
+             {recovery_count} recoveries, median {} ms, longest {} ms",
             started.elapsed(),
             simulation.events,
             ledger.arrivals,
-            ledger.recoveries[recovered / 2],
-            ledger.recoveries[recovered - 1],
+            ledger.recovery_times[recovery_count / 2],
+            ledger.recovery_times[recovery_count - 1],
         );
         // Without these faults, the run would not have tested the guarantees.
-        assert!(recovered > recoveries_min, "{recovered} recoveries");
+        assert!(
+            recovery_count > recoveries_min,
+            "{recovery_count} recoveries"
+        );
         assert!(accepted > snapshots_min && failed > snapshots_min);
         assert_eq!(simulation.events.len(), 11, "{:?}", simulation.events);
         for (channel, class) in expected {
@@ -109,7 +112,7 @@ fn a_thousand_seconds_of_faults_violate_no_guarantee_with_tls() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_run() {
+fn the_simulation_is_deterministic_for_a_seed() {
     for (seconds, use_tls) in [(400, false), (200, true)] {
         let duration = Duration::from_secs(seconds);
         let trace = |seed| simulate(seed, duration, use_tls).ledger.lock().trace();

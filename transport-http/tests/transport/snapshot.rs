@@ -25,10 +25,10 @@ use transport_http::{
     SnapshotWriter, TransportConfig,
 };
 
-/// Announces `announced` bytes, returns `actual` bytes, and then fails if it has an error.
+/// A snapshot source that declares `declared_len` bytes, returns `actual_len` bytes, and then fails if `error` is set.
 struct Database {
-    announced: u64,
-    actual: u64,
+    declared_len: u64,
+    actual_len: u64,
     error: Option<&'static str>,
     offset: u64,
 }
@@ -36,8 +36,8 @@ struct Database {
 impl Database {
     fn with_len(bytes: u64) -> Database {
         Database {
-            announced: bytes,
-            actual: bytes,
+            declared_len: bytes,
+            actual_len: bytes,
             error: None,
             offset: 0,
         }
@@ -54,20 +54,20 @@ impl Database {
 
 impl SnapshotSource for Database {
     fn len(&self) -> u64 {
-        self.announced
+        self.declared_len
     }
 
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let remaining = (self.actual - self.offset) as usize;
+        let remaining = (self.actual_len - self.offset) as usize;
         // The read size is aligned with neither chunks nor buffers.
-        let read = remaining.min(buf.len()).min(70_001);
-        for byte in &mut buf[..read] {
+        let len = remaining.min(buf.len()).min(70_001);
+        for byte in &mut buf[..len] {
             *byte = Database::byte(self.offset);
             self.offset += 1;
         }
         match self.error {
-            Some(error) if read == 0 => Err(io::Error::other(error)),
-            _ => Ok(read),
+            Some(error) if len == 0 => Err(io::Error::other(error)),
+            _ => Ok(len),
         }
     }
 }
@@ -75,8 +75,8 @@ impl SnapshotSource for Database {
 impl Member {
     /// Sends a snapshot. The returned channel reports whether it was accepted.
     fn send_snapshot(&self, message: Message, source: Database) -> oneshot::Receiver<bool> {
-        let (out, done) = outgoing(message, source);
-        self.transport.send_snapshot(out);
+        let (snapshot, done) = outgoing(message, source);
+        self.transport.send_snapshot(snapshot);
         done
     }
 }
@@ -97,7 +97,7 @@ fn sink(dir: &Path, recorder: &TestRecorder) -> Arc<dyn SnapshotSink> {
     Arc::new(SnapDir::new(dir, &SharedRecorder::new(recorder.clone())))
 }
 
-async fn pair(dir: &Path, configure: impl FnOnce(&mut TransportConfig)) -> (Member, Member) {
+async fn start_pair(dir: &Path, configure: impl FnOnce(&mut TransportConfig)) -> (Member, Member) {
     let a = Member::start(1).await;
     let b = Member::start_with_sink(2, configure, sink(dir, &TestRecorder::default())).await;
     a.add_peer(&b);
@@ -114,6 +114,6 @@ fn file_names(dir: &Path) -> Vec<String> {
     names
 }
 
-async fn accepted(done: oneshot::Receiver<bool>) -> bool {
+async fn was_accepted(done: oneshot::Receiver<bool>) -> bool {
     with_timeout("the snapshot to end", done).await.unwrap()
 }

@@ -76,7 +76,7 @@ async fn every_message_type_arrives_unchanged() {
         b.transport.send(vec![sent.clone()]);
         assert_eq!(a.next_message().await, sent);
     }
-    // A snapshot has no stream and is posted.
+    // Snapshots are posted, never sent on a stream.
     a.transport.send(vec![snapshot(1, 2, 9)]);
     assert_eq!(b.next_message().await, snapshot(1, 2, 9));
     assert_eq!(
@@ -102,8 +102,8 @@ async fn a_batch_keeps_its_order_and_is_sent_in_few_writes() {
     for index in 1..=COUNT {
         assert_eq!(b.next_message().await, append(1, 2, index, 64));
     }
-    let written = a.metric(flushes) - before;
-    assert!(written <= COUNT as f64 / 100.0, "{written} writes");
+    let writes = a.metric(flushes) - before;
+    assert!(writes <= COUNT as f64 / 100.0, "{writes} writes");
     assert_eq!(
         a.metric("rafthttp_queue_bytes{Remote=2,queue=streamMsgAppV2}"),
         0.0
@@ -128,16 +128,16 @@ async fn large_messages_are_delivered_in_both_directions_concurrently() {
 }
 
 #[tokio::test]
-async fn no_messages_are_exchanged_between_cut_peer_and_mend_peer() {
+async fn no_messages_are_exchanged_while_a_peer_is_cut_or_paused() {
     let (mut a, mut b) = start_pair().await;
-    let received = "etcd_network_peer_received_bytes_total{From=2}";
-    let before = a.metric(received);
+    let received_metric = "etcd_network_peer_received_bytes_total{From=2}";
+    let before = a.metric(received_metric);
     a.transport.cut_peer(b.id);
     a.send(message(MessageType::Heartbeat, 1, 2));
     b.send(message(MessageType::TimeoutNow, 2, 1));
     // Messages are read and dropped, but still counted.
     a.recorder
-        .wait_until(received, |bytes| bytes > before)
+        .wait_until(received_metric, |bytes| bytes > before)
         .await;
     a.transport.mend_peer(b.id);
     let vote = message(MessageType::RequestVote, 1, 2);

@@ -31,12 +31,12 @@ async fn the_stream_request_matches_etcd() {
             head.start_line,
             format!("GET /raft/stream/{kind}/577299c17dddc6e8 HTTP/1.1")
         );
-        let own_url = format!("http://{}", a.address);
+        let local_url = format!("http://{}", a.address);
         for (name, value) in [
             ("Host", urls[0].strip_prefix("http://").unwrap()),
             ("X-Etcd-Cluster-Id", "5d9487856336506b"),
             ("X-Min-Cluster-Version", "3.0.0"),
-            ("X-Peerurls", own_url.as_str()),
+            ("X-Peerurls", local_url.as_str()),
             ("X-Raft-To", "b66b2921ec552136"),
             ("X-Server-From", "577299c17dddc6e8"),
             ("X-Server-Version", "3.6.0"),
@@ -96,12 +96,12 @@ async fn streams_captured_from_etcd_are_decoded() {
             .windows(12)
             .position(|bytes| bytes == b"HTTP/1.1 200")
             .unwrap();
-        let head = capture[start..]
+        let head_len = capture[start..]
             .windows(4)
             .position(|window| window == b"\r\n\r\n")
             .unwrap()
             + 4;
-        let (sent, bytes) = decode_capture(kind, MemberId(1), &capture[start + head..]);
+        let (sent, bytes) = decode_capture(kind, MemberId(1), &capture[start + head_len..]);
         assert!(sent.len() >= min_messages, "{file}: {}", sent.len());
         let (listener, urls) = fake_peer().await;
         let mut a =
@@ -109,8 +109,8 @@ async fn streams_captured_from_etcd_are_decoded() {
         a.transport.add_peer(MemberId(2), &urls).unwrap();
         let (mut raw, _) = accept_stream(&listener, kind, &mut Vec::new()).await;
         raw.write(&capture[start..]).await;
-        let received = "etcd_network_peer_received_bytes_total{From=2}";
-        a.wait_for_metric(received, bytes as f64).await;
+        let received_metric = "etcd_network_peer_received_bytes_total{From=2}";
+        a.wait_for_metric(received_metric, bytes as f64).await;
         // Queued heartbeats may be merged, other messages never.
         let is_not_heartbeat = |message: &Message| {
             !matches!(
@@ -119,14 +119,14 @@ async fn streams_captured_from_etcd_are_decoded() {
             )
         };
         let mut expected: Vec<Message> = sent.into_iter().filter(is_not_heartbeat).collect();
-        let mut got = Vec::new();
-        while got.len() < expected.len() {
-            got.extend(Some(a.next_message().await).filter(is_not_heartbeat));
+        let mut received = Vec::new();
+        while received.len() < expected.len() {
+            received.extend(Some(a.next_message().await).filter(is_not_heartbeat));
         }
         // Messages of different types may be reordered, messages of the same type never.
         expected.sort_by_key(|message| message.msg_type);
-        got.sort_by_key(|message| message.msg_type);
-        assert_eq!(got, expected, "{file}");
+        received.sort_by_key(|message| message.msg_type);
+        assert_eq!(received, expected, "{file}");
         assert_eq!(
             a.metric("etcd_network_peer_received_failures_total{From=2}"),
             0.0,
@@ -136,7 +136,7 @@ async fn streams_captured_from_etcd_are_decoded() {
     }
 }
 
-/// A deliberate difference: since 3.5, etcd notices a silent connection only after minutes.
+/// This deliberately differs from etcd, which since 3.5 detects a silent connection only after several minutes.
 #[tokio::test]
 async fn a_silent_stream_is_dropped_and_dialled_again() {
     const READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -153,14 +153,15 @@ async fn a_silent_stream_is_dropped_and_dialled_again() {
         "{:?}",
         started.elapsed()
     );
-    let (mut redialed, _) = accept_stream(&listener, "message", &mut other_connections).await;
+    let (mut second_connection, _) =
+        accept_stream(&listener, "message", &mut other_connections).await;
     // One byte from time to time is enough, even within a frame.
-    redialed.write(STREAM_OK).await;
+    second_connection.write(STREAM_OK).await;
     let started = Instant::now();
     for byte in [0, 0, 0, 0, 0, 0, 0, 2] {
-        redialed.write(encode_chunk(&[byte])).await;
+        second_connection.write(encode_chunk(&[byte])).await;
         assert!(
-            tokio::time::timeout(READ_TIMEOUT / 7, redialed.fill())
+            tokio::time::timeout(READ_TIMEOUT / 7, second_connection.fill())
                 .await
                 .is_err(),
             "still open"
@@ -178,10 +179,11 @@ async fn a_dial_without_a_complete_response_times_out() {
     let mut other_connections = Vec::new();
     let (mut raw, _) = accept_stream(&listener, "msgapp", &mut other_connections).await;
     assert!(!raw.fill().await, "closed without an answer");
-    let (mut rejected, _) = accept_stream(&listener, "msgapp", &mut other_connections).await;
-    rejected.write("HTTP/1.1 412 Precondition Failed\r\nX-Server-Version: 3.6.0\r\nContent-Length: 99\r\n\r\n").await;
+    let (mut rejected_connection, _) =
+        accept_stream(&listener, "msgapp", &mut other_connections).await;
+    rejected_connection.write("HTTP/1.1 412 Precondition Failed\r\nX-Server-Version: 3.6.0\r\nContent-Length: 99\r\n\r\n").await;
     assert!(
-        !rejected.fill().await,
+        !rejected_connection.fill().await,
         "closed without the end of the answer"
     );
     accept_stream(&listener, "msgapp", &mut other_connections).await;
@@ -217,7 +219,7 @@ async fn the_first_retry_is_immediate_and_later_ones_are_rate_limited() {
 async fn stream_rejections_are_interpreted_as_in_etcd() {
     const MEMBER: &str = "X-Server-Version: 3.6.0\r\nX-Etcd-Cluster-Id: 5d9487856336506b\r\n";
     const OTHER_CLUSTER: &str = "X-Server-Version: 3.6.0\r\nX-Etcd-Cluster-Id: 1\r\n";
-    for (status, headers, body, removed, deactivates) in [
+    for (status, headers, body, is_removed, deactivates) in [
         ("410 Gone", MEMBER, "removed member\n", true, true),
         // Not from a member of the cluster.
         ("410 Gone", OTHER_CLUSTER, "removed member\n", false, true),
@@ -271,8 +273,8 @@ async fn stream_rejections_are_interpreted_as_in_etcd() {
         open_stream_connection
             .write(encode_chunk(&[0, 0, 0, 0, 0, 0, 0, 2, 8, 8]))
             .await;
-        let active = "etcd_network_active_peers{Local=1,Remote=2}";
-        a.wait_for_metric(active, 1.0).await;
+        let active_metric = "etcd_network_active_peers{Local=1,Remote=2}";
+        a.wait_for_metric(active_metric, 1.0).await;
         let reject =
             async |raw: &mut RawConnection| raw.write(encode_response(status, headers, body)).await;
         // The first dial may have been accepted while the test waited for the message stream.
@@ -282,7 +284,7 @@ async fn stream_rejections_are_interpreted_as_in_etcd() {
         // While the stream is open, a rejection of the other stream does not make the peer inactive.
         for _ in 0..3 {
             let (mut raw, _) = accept_stream(&listener, "msgapp", &mut Vec::new()).await;
-            assert_eq!(a.metric(active), 1.0, "{status} {headers}");
+            assert_eq!(a.metric(active_metric), 1.0, "{status} {headers}");
             reject(&mut raw).await;
         }
         open_stream_connection.write("0\r\n\r\n").await;
@@ -291,11 +293,11 @@ async fn stream_rejections_are_interpreted_as_in_etcd() {
             reject(&mut raw).await;
         }
         if deactivates {
-            a.wait_for_metric(active, 0.0).await;
+            a.wait_for_metric(active_metric, 0.0).await;
         } else {
-            assert_eq!(a.metric(active), 1.0, "{status} {headers}");
+            assert_eq!(a.metric(active_metric), 1.0, "{status} {headers}");
         }
-        if removed {
+        if is_removed {
             let error = with_timeout("the critical error", a.transport.critical_error()).await;
             assert_eq!(error, CriticalError::Removed { by: MemberId(2) });
         } else {
@@ -307,7 +309,7 @@ async fn stream_rejections_are_interpreted_as_in_etcd() {
 }
 
 #[tokio::test]
-async fn a_versionless_stream_that_never_ends_is_not_waited_for() {
+async fn a_stream_without_a_version_header_is_closed_without_reading_its_body() {
     let (listener, urls) = fake_peer().await;
     let a = Member::start_with(1, long_timeouts).await;
     a.transport.add_peer(MemberId(2), &urls).unwrap();
@@ -320,7 +322,7 @@ async fn a_versionless_stream_that_never_ends_is_not_waited_for() {
     a.stop().await;
 }
 
-/// A deliberate difference.
+/// This deliberately differs from etcd.
 #[tokio::test]
 async fn bytes_that_crash_etcd_only_close_the_stream() {
     let huge_length = [&[2u8][..], &[0xff; 8]].concat();
@@ -330,10 +332,10 @@ async fn bytes_that_crash_etcd_only_close_the_stream() {
     let mut a = Member::start(1).await;
     a.transport.add_peer(MemberId(2), &urls).unwrap();
     let mut other_connections = Vec::new();
-    for bad in [&huge_length[..], &garbage, &huge_count, &[7]] {
+    for bad_frame in [&huge_length[..], &garbage, &huge_count, &[7]] {
         let (mut raw, _) = accept_stream(&listener, "msgapp", &mut other_connections).await;
         raw.write(STREAM_OK).await;
-        raw.write(encode_chunk(bad)).await;
+        raw.write(encode_chunk(bad_frame)).await;
         assert!(!raw.fill().await, "closed");
     }
     let (mut raw, _) = accept_stream(&listener, "msgapp", &mut other_connections).await;
@@ -371,12 +373,15 @@ async fn local_and_unknown_message_types_are_dropped_and_the_stream_stays_open()
     }
     raw.write(encode_chunk(&frames)).await;
     assert_eq!(a.next_message().await, vote);
-    let dropped = |reason| {
+    let dropped_count = |reason| {
         a.metric(&format!(
             "rafthttp_dropped_messages_total{{Remote=2,queue=receive,reason={reason}}}"
         ))
     };
-    assert_eq!((dropped("local_type"), dropped("unknown_type")), (2.0, 1.0));
+    assert_eq!(
+        (dropped_count("local_type"), dropped_count("unknown_type")),
+        (2.0, 1.0)
+    );
     assert_eq!(
         a.metric("etcd_network_peer_received_failures_total{From=2}"),
         3.0
@@ -406,10 +411,13 @@ async fn a_stuck_raft_fills_only_the_bulk_receive_queue() {
     };
     encoder.encode(&heartbeat, &mut frames).unwrap();
     raw.write(encode_chunk(&frames)).await;
-    let full = "rafthttp_dropped_messages_total{Remote=2,queue=receive,reason=bulk_full}";
-    a.recorder.wait_until(full, |dropped| dropped > 30.0).await;
+    let queue_full_metric =
+        "rafthttp_dropped_messages_total{Remote=2,queue=receive,reason=bulk_full}";
+    a.recorder
+        .wait_until(queue_full_metric, |dropped| dropped > 30.0)
+        .await;
     drop(held_permits);
-    let arrived = async { while a.messages.recv().await.unwrap() != heartbeat {} };
-    with_timeout("the heartbeat behind them", arrived).await;
+    let wait_for_heartbeat = async { while a.messages.recv().await.unwrap() != heartbeat {} };
+    with_timeout("the heartbeat behind them", wait_for_heartbeat).await;
     a.stop().await;
 }

@@ -31,8 +31,8 @@ async fn link_heartbeats_keep_an_idle_stream_alive() {
     a.stop().await;
 }
 
-/// The append stream of the new connection starts with a new state. etcd tests neither this nor what becomes of the
-/// messages of the old connection.
+/// The new connection's append stream starts with fresh encoder state. etcd tests neither this nor what happens to the
+/// old connection's messages.
 #[tokio::test]
 async fn a_new_stream_replaces_the_old_one() {
     // The timeouts are long, so that only the replacement closes a connection.
@@ -41,23 +41,27 @@ async fn a_new_stream_replaces_the_old_one() {
     a.add_peer_at_port(2, 1);
     let (mut first, _) = open_stream(a.address, "msgapp", 2, 1).await;
     assert_eq!(first.read_chunk().await.unwrap().unwrap(), [0]);
-    // The first connection fills the buffers of the sockets and then blocks, with a full queue.
+    // The first connection fills the socket buffers and then blocks, with messages still queued.
     a.transport
         .send((1..=40).map(|index| append(1, 2, index, 1 << 20)).collect());
-    let queued = "rafthttp_queue_bytes{Remote=2,queue=streamMsgAppV2}";
-    a.recorder.wait_until(queued, |bytes| bytes > 0.0).await;
+    let queue_bytes_metric = "rafthttp_queue_bytes{Remote=2,queue=streamMsgAppV2}";
+    a.recorder
+        .wait_until(queue_bytes_metric, |bytes| bytes > 0.0)
+        .await;
     let (mut second, head) = open_stream(a.address, "msgapp", 2, 1).await;
     assert_eq!(head.status(), 200);
-    let lost =
+    let lost_metric =
         "rafthttp_dropped_messages_total{Remote=2,queue=streamMsgAppV2,reason=connection_lost}";
-    a.recorder.wait_until(lost, |messages| messages > 0.0).await;
-    assert_eq!(a.metric(queued), 0.0);
+    a.recorder
+        .wait_until(lost_metric, |messages| messages > 0.0)
+        .await;
+    assert_eq!(a.metric(queue_bytes_metric), 0.0);
     // Dials fail too, but only the messages of the replaced connection are reported.
     assert_eq!(a.next_report().await, Report::Unreachable(MemberId(2)));
     assert!(a.reports.try_recv().is_err(), "reported once");
     // The old connection, which is blocked in a write, is closed immediately.
     assert!(first.read_chunked_body().await.is_err(), "cut off");
-    // The new connection has a new encoder, so its first append has the full form.
+    // The new connection has a new encoder, so its first append uses the full message encoding.
     assert_eq!(second.read_chunk().await.unwrap().unwrap(), [0]);
     a.transport
         .send(vec![append(1, 2, 41, 10), append(1, 2, 42, 10)]);
@@ -80,15 +84,15 @@ async fn unwritten_messages_of_a_replaced_connection_are_counted_and_reported() 
         Member::start_with(1, |config| config.write_timeout = Duration::from_secs(3600)).await;
     a.add_peer_at_port(2, 1);
     let (_first, _) = open_stream(a.address, "msgapp", 2, 1).await;
-    // One message that exceeds the buffers of the sockets, and an empty queue.
+    // Send a single message that is larger than the socket buffers, which leaves the queue empty.
     a.send(append(1, 2, 1, 40 << 20));
-    let queued = "rafthttp_queue_bytes{Remote=2,queue=streamMsgAppV2}";
-    a.wait_for_metric(queued, 0.0).await;
+    let queue_bytes_metric = "rafthttp_queue_bytes{Remote=2,queue=streamMsgAppV2}";
+    a.wait_for_metric(queue_bytes_metric, 0.0).await;
     let (_second, _) = open_stream(a.address, "msgapp", 2, 1).await;
     assert_eq!(a.next_report().await, Report::Unreachable(MemberId(2)));
-    let lost =
+    let lost_metric =
         "rafthttp_dropped_messages_total{Remote=2,queue=streamMsgAppV2,reason=connection_lost}";
-    a.wait_for_metric(lost, 1.0).await;
+    a.wait_for_metric(lost_metric, 1.0).await;
     a.stop().await;
 }
 
@@ -139,8 +143,9 @@ async fn a_full_queue_drops_bulk_messages_but_never_a_heartbeat() {
     a.add_peer_at_port(2, 1);
     let (mut raw, _) = open_stream(a.address, "message", 2, 1).await;
     assert_eq!(raw.read_chunk().await.unwrap().unwrap().len(), 10);
-    let dropped = "rafthttp_dropped_messages_total{Remote=2,queue=streamMsg,reason=bulk_full}";
-    while a.metric(dropped) == 0.0 {
+    let dropped_metric =
+        "rafthttp_dropped_messages_total{Remote=2,queue=streamMsg,reason=bulk_full}";
+    while a.metric(dropped_metric) == 0.0 {
         a.transport
             .send((1..=8).map(|index| append(1, 2, index, 1 << 20)).collect());
         tokio::task::yield_now().await;
@@ -149,14 +154,14 @@ async fn a_full_queue_drops_bulk_messages_but_never_a_heartbeat() {
     let failures = a
         .recorder
         .value("etcd_network_peer_sent_failures_total{To=2}");
-    assert_eq!(failures, a.metric(dropped));
+    assert_eq!(failures, a.metric(dropped_metric));
     let heartbeat = Message {
         commit: 77,
         ..message(MessageType::Heartbeat, 1, 2)
     };
     a.transport.send(vec![heartbeat.clone()]);
     let mut decoder = MessageDecoder::new();
-    let arrived = async {
+    let wait_for_heartbeat = async {
         loop {
             decoder.feed(raw.read_chunk().await.unwrap().unwrap().into());
             while let Some(message) = decoder.next().unwrap() {
@@ -166,6 +171,6 @@ async fn a_full_queue_drops_bulk_messages_but_never_a_heartbeat() {
             }
         }
     };
-    with_timeout("the heartbeat", arrived).await;
+    with_timeout("the heartbeat", wait_for_heartbeat).await;
     a.stop().await;
 }

@@ -27,9 +27,9 @@ use transport_http::{
 
 fn load(settings: TlsSettings) -> (Tls, TestRecorder) {
     let recorder = TestRecorder::default();
-    let shared = SharedRecorder::new(recorder.clone());
+    let shared_recorder = SharedRecorder::new(recorder.clone());
     // With a zero reload interval, the next handshake picks up a changed file.
-    let tls = Tls::load_with(settings, &shared, Some(Duration::ZERO)).unwrap();
+    let tls = Tls::load_with(settings, &shared_recorder, Some(Duration::ZERO)).unwrap();
     (tls, recorder)
 }
 
@@ -100,7 +100,7 @@ impl TlsClient {
 }
 
 #[tokio::test]
-async fn members_exchange_messages_over_either_version() {
+async fn members_exchange_messages_over_tls_1_2_and_1_3() {
     let authority = Authority::new("ca");
     for version in [TlsVersion::V1_2, TlsVersion::V1_3] {
         let files = TlsFiles::new(&authority, LEAF);
@@ -194,10 +194,10 @@ async fn untrusted_and_missing_certificates_are_rejected_on_both_sides() {
         .assert_rejected_by(&member, "expired")
         .await;
     // The member is notified of the rejection, and counts it too.
-    let rejected = "rafthttp_handshake_failures_total{side=accept,cause=refused}";
+    let rejected_metric = "rafthttp_handshake_failures_total{side=accept,cause=refused}";
     member
         .recorder
-        .wait_until(rejected, |value| value >= 1.0)
+        .wait_until(rejected_metric, |value| value >= 1.0)
         .await;
     member.stop().await;
 }
@@ -213,40 +213,40 @@ async fn only_allowed_common_names_are_accepted_and_dialled() {
         },
     );
     let other = TlsFiles::new(&authority, LEAF);
-    let restricted = TlsSettings {
+    let restricted_settings = TlsSettings {
         allowed_cns: vec!["etcd2".into(), "etcd".into()],
         ..etcd.settings()
     };
-    let member = tls_member(1, restricted.clone()).await;
+    let member = tls_member(1, restricted_settings.clone()).await;
     TlsClient::new(etcd.settings())
         .assert_accepted(&member)
         .await;
     TlsClient::new(other.settings())
         .assert_rejected_by(&member, "name")
         .await;
-    let disallowed = tls_member(2, other.settings()).await;
-    TlsClient::new(restricted)
-        .assert_rejects(&url(&disallowed), "name")
+    let disallowed_member = tls_member(2, other.settings()).await;
+    TlsClient::new(restricted_settings)
+        .assert_rejects(&url(&disallowed_member), "name")
         .await;
     member.stop().await;
-    disallowed.stop().await;
+    disallowed_member.stop().await;
 }
 
 #[tokio::test]
-async fn the_other_side_learns_that_its_certificate_is_bad() {
+async fn a_rejected_server_receives_a_bad_certificate_alert() {
     let files = TlsFiles::new(&Authority::new("ca"), LEAF);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("https://{}", listener.local_addr().unwrap());
-    let restricted = TlsClient::new(TlsSettings {
+    let restricted_client = TlsClient::new(TlsSettings {
         allowed_cns: vec!["etcd".into()],
         ..files.settings()
     });
-    let (disallowed, _) = load(files.settings());
+    let (disallowed_tls, _) = load(files.settings());
     let accept = async {
         let (io, remote) = listener.accept().await.unwrap();
-        disallowed.accept(Box::new(io), remote.ip()).await.err()
+        disallowed_tls.accept(Box::new(io), remote.ip()).await.err()
     };
-    let (error, ()) = tokio::join!(accept, restricted.assert_rejects(&url, "name"));
+    let (error, ()) = tokio::join!(accept, restricted_client.assert_rejects(&url, "name"));
     // This is Go's error message, which operator guides quote.
     assert_eq!(
         error.unwrap().to_string(),
@@ -258,24 +258,24 @@ async fn the_other_side_learns_that_its_certificate_is_bad() {
 async fn only_allowed_host_names_are_accepted() {
     let authority = Authority::new("ca");
     let names = &["127.0.0.1", "*.members.example"];
-    let matching = TlsFiles::new(&authority, Leaf { names, ..LEAF });
-    let disallowed = TlsFiles::new(&authority, LEAF);
-    let allowed = |host: &str| TlsSettings {
+    let matching_files = TlsFiles::new(&authority, Leaf { names, ..LEAF });
+    let disallowed_files = TlsFiles::new(&authority, LEAF);
+    let settings_allowing = |host: &str| TlsSettings {
         allowed_hostnames: vec!["elsewhere".into(), host.into()],
-        ..matching.settings()
+        ..matching_files.settings()
     };
     for host in ["m1.members.example", "*.members.example"] {
-        let member = tls_member(1, allowed(host)).await;
-        TlsClient::new(matching.settings())
+        let member = tls_member(1, settings_allowing(host)).await;
+        TlsClient::new(matching_files.settings())
             .assert_accepted(&member)
             .await;
-        TlsClient::new(disallowed.settings())
+        TlsClient::new(disallowed_files.settings())
             .assert_rejected_by(&member, "name")
             .await;
         member.stop().await;
     }
-    let member = tls_member(1, allowed("127.0.0.1")).await;
-    TlsClient::new(disallowed.settings())
+    let member = tls_member(1, settings_allowing("127.0.0.1")).await;
+    TlsClient::new(disallowed_files.settings())
         .assert_accepted(&member)
         .await;
     member.stop().await;
@@ -303,15 +303,15 @@ async fn a_client_must_connect_from_an_address_of_its_certificate() {
     client.assert_accepted(&lax).await;
     // A certificate without names may come from any address. For outgoing connections, the URL's host must be in the
     // certificate.
-    let nameless = TlsFiles::new(&authority, Leaf { names: &[], ..LEAF });
-    TlsClient::new(nameless.settings())
+    let files_without_sans = TlsFiles::new(&authority, Leaf { names: &[], ..LEAF });
+    TlsClient::new(files_without_sans.settings())
         .assert_accepted(&strict)
         .await;
-    let misnamed = tls_member(3, other_address.settings()).await;
+    let wrong_san_member = tls_member(3, other_address.settings()).await;
     TlsClient::new(files.settings())
-        .assert_rejects(&url(&misnamed), "name")
+        .assert_rejects(&url(&wrong_san_member), "name")
         .await;
-    for member in [strict, lax, misnamed] {
+    for member in [strict, lax, wrong_san_member] {
         member.stop().await;
     }
 }
@@ -320,10 +320,10 @@ async fn a_client_must_connect_from_an_address_of_its_certificate() {
 async fn revoked_certificates_are_rejected_with_a_pem_or_der_crl() {
     let authority = Authority::new("ca");
     let files = TlsFiles::new(&authority, LEAF);
-    let revoked = TlsFiles::new(&authority, Leaf { serial: 8, ..LEAF });
+    let revoked_files = TlsFiles::new(&authority, Leaf { serial: 8, ..LEAF });
     let (pem, der) = authority.revoke(&[8, 9]);
-    for list in [pem.as_bytes(), &der] {
-        let crl_file = Some(files.write("crl", list));
+    for crl in [pem.as_bytes(), &der] {
+        let crl_file = Some(files.write("crl", crl));
         let settings = TlsSettings {
             crl_file,
             ..files.settings()
@@ -332,16 +332,16 @@ async fn revoked_certificates_are_rejected_with_a_pem_or_der_crl() {
         TlsClient::new(files.settings())
             .assert_accepted(&member)
             .await;
-        TlsClient::new(revoked.settings())
+        TlsClient::new(revoked_files.settings())
             .assert_rejected_by(&member, "revoked")
             .await;
-        let revoked_member = tls_member(2, revoked.settings()).await;
+        let revoked_member = tls_member(2, revoked_files.settings()).await;
         TlsClient::new(settings)
             .assert_rejects(&url(&revoked_member), "revoked")
             .await;
         // After the serial is removed from the list, the certificate is accepted without a restart.
         files.write("crl", authority.revoke(&[9]).0);
-        TlsClient::new(revoked.settings())
+        TlsClient::new(revoked_files.settings())
             .assert_accepted(&member)
             .await;
         member.stop().await;
@@ -353,16 +353,16 @@ async fn revoked_certificates_are_rejected_with_a_pem_or_der_crl() {
 async fn non_overlapping_tls_versions_are_rejected() {
     let authority = Authority::new("ca");
     let files = TlsFiles::new(&authority, LEAF);
-    let new = TlsSettings {
+    let tls13_only = TlsSettings {
         min_version: Some(TlsVersion::V1_3),
         ..files.settings()
     };
-    let old = TlsSettings {
+    let tls12_only = TlsSettings {
         max_version: Some(TlsVersion::V1_2),
         ..files.settings()
     };
-    let member = tls_member(1, new).await;
-    TlsClient::new(old)
+    let member = tls_member(1, tls13_only).await;
+    TlsClient::new(tls12_only)
         .assert_rejected_by(&member, "incompatible")
         .await;
     TlsClient::new(files.settings())
@@ -379,9 +379,9 @@ async fn the_connection_limit_evicts_silent_connections_over_tls() {
         config.limits.connections = 4;
     })
     .await;
-    let mut silent = Vec::new();
+    let mut silent_connections = Vec::new();
     for _ in 0..20 {
-        silent.push(RawConnection::connect(member.address).await);
+        silent_connections.push(RawConnection::connect(member.address).await);
     }
     TlsClient::new(files.settings())
         .assert_accepted(&member)
@@ -397,11 +397,14 @@ async fn a_silent_peer_is_disconnected_at_the_handshake_timeout() {
         config.limits.handshake_timeout = Duration::from_millis(300);
     })
     .await;
-    let mut silent = RawConnection::connect(member.address).await;
+    let mut silent_connection = RawConnection::connect(member.address).await;
     TlsClient::new(files.settings())
         .assert_accepted(&member)
         .await;
-    assert!(!silent.fill().await, "the connection must be closed");
+    assert!(
+        !silent_connection.fill().await,
+        "the connection must be closed"
+    );
     let timeouts = "rafthttp_handshake_failures_total{side=accept,cause=timeout}";
     member.wait_for_metric(timeouts, 1.0).await;
     member.stop().await;
@@ -412,9 +415,11 @@ async fn scheme_mismatches_are_distinguished_from_other_failures() {
     let authority = Authority::new("ca");
     let files = TlsFiles::new(&authority, LEAF);
     let member = tls_member(1, files.settings()).await;
-    let mut plain = RawConnection::connect(member.address).await;
-    plain.write(request("GET", "/raft/probing", &[])).await;
-    while plain.fill().await {}
+    let mut plaintext_client = RawConnection::connect(member.address).await;
+    plaintext_client
+        .write(request("GET", "/raft/probing", &[]))
+        .await;
+    while plaintext_client.fill().await {}
     let mismatches = "rafthttp_handshake_failures_total{side=accept,cause=scheme_mismatch}";
     member.wait_for_metric(mismatches, 1.0).await;
     member.stop().await;

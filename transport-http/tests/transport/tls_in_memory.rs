@@ -156,11 +156,14 @@ async fn mismatched_schemes_fail_to_connect() {
         (error.kind(), net.opened()),
         (io::ErrorKind::Unsupported, 0)
     );
-    let mut plain = net
+    let mut plaintext_io = net
         .connect(&url(member.address).to_plain(), TIMEOUT)
         .await
         .unwrap();
-    plain.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
+    plaintext_io
+        .write_all(b"GET / HTTP/1.1\r\n\r\n")
+        .await
+        .unwrap();
     let mismatch = failures_metric("accept", "scheme_mismatch");
     member.wait_for_metric(&mismatch, 1.0).await;
     member.stop().await;
@@ -173,8 +176,8 @@ async fn mismatched_schemes_fail_to_connect() {
         1.0
     );
     // An http URL needs no TLS.
-    let plain = url(member.address).to_plain();
-    assert!(connector.connect(&plain, TIMEOUT).await.is_ok());
+    let http_url = url(member.address).to_plain();
+    assert!(connector.connect(&http_url, TIMEOUT).await.is_ok());
     member.stop().await;
 }
 
@@ -183,11 +186,11 @@ async fn a_silent_peer_is_disconnected_at_the_handshake_timeout() {
     let net = MemoryNetwork::default();
     let files = TlsFiles::new(&Authority::new("ca"), LEAF);
     let (member, _) = tls_member(&net, 1, files.settings());
-    let mut silent = net
+    let mut silent_io = net
         .connect(&url(member.address).to_plain(), TIMEOUT)
         .await
         .unwrap();
-    assert_eq!(silent.read(&mut [0]).await.unwrap(), 0);
+    assert_eq!(silent_io.read(&mut [0]).await.unwrap(), 0);
     assert_eq!(
         member.recorder.value(&failures_metric("accept", "timeout")),
         1.0
@@ -205,11 +208,11 @@ impl Connector for DelayedConnector {
         user_timeout: Duration,
     ) -> BoxFuture<'a, io::Result<BoxIo>> {
         Box::pin(async move {
-            let mut member = self.0.connect(url, user_timeout).await?;
+            let mut server_io = self.0.connect(url, user_timeout).await?;
             let (client_io, mut relay_io) = tokio::io::duplex(1 << 16);
             tokio::spawn(async move {
                 tokio::time::sleep(Duration::from_secs(3)).await;
-                tokio::io::copy_bidirectional(&mut member, &mut relay_io).await
+                tokio::io::copy_bidirectional(&mut server_io, &mut relay_io).await
             });
             Ok(Box::new(client_io) as BoxIo)
         })
@@ -247,8 +250,9 @@ impl<F: Future<Output = Result<BoxIo, HandshakeError>> + Send + 'static> Accepto
 async fn the_inner_handshake_runs_before_tls_and_its_failure_is_returned() {
     let files = TlsFiles::new(&Authority::new("ca"), LEAF);
     let tls = load(files.settings()).0;
-    let failing = async { Err(HandshakeError::new(HandshakeCause::Refused, "not today")) };
-    let mut acceptor = TlsAcceptor::new(PreHandshakeAcceptor(Some(failing)), tls.clone());
+    let failing_handshake =
+        async { Err(HandshakeError::new(HandshakeCause::Refused, "not today")) };
+    let mut acceptor = TlsAcceptor::new(PreHandshakeAcceptor(Some(failing_handshake)), tls.clone());
     let error = handshake(&mut acceptor).await.err().unwrap();
     assert_eq!(
         (error.cause, &error.message[..]),
@@ -261,10 +265,10 @@ async fn the_inner_handshake_runs_before_tls_and_its_failure_is_returned() {
     let (connector, _) = tls_connector(&net, files.settings());
     let url = url(listener.local_addr());
     let dial_task = tokio::spawn(async move { connector.connect(&url, TIMEOUT).await });
-    let (mut proxy_io, proxied) = tokio::io::duplex(1 << 16);
+    let (mut proxy_io, proxied_io) = tokio::io::duplex(1 << 16);
     proxy_io.write_all(b"PROXY\n").await.unwrap();
     let inner_handshake = async move {
-        let mut io = proxied;
+        let mut io = proxied_io;
         let mut line = [0; 6];
         io.read_exact(&mut line).await.unwrap();
         assert_eq!(&line, b"PROXY\n");
@@ -286,7 +290,7 @@ async fn the_inner_handshake_runs_before_tls_and_its_failure_is_returned() {
 }
 
 #[tokio::test]
-async fn files_read_once_are_not_read_again() {
+async fn files_are_not_reloaded_without_a_reload_interval() {
     let net = MemoryNetwork::default();
     let files = TlsFiles::new(&Authority::new("before"), LEAF);
     let recorder = TestRecorder::default();

@@ -65,7 +65,7 @@ fn large_snapshot() -> Message {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_message_may_take_long_if_it_makes_progress() {
+async fn a_slow_snapshot_message_succeeds_while_it_makes_progress() {
     let net = MemoryNetwork::default();
     let mut a = start_member(&net, 1);
     let mut peer = listen(&net, 2);
@@ -96,7 +96,7 @@ async fn a_snapshot_message_without_progress_fails_at_its_deadline() {
     a.add_peer_at_port(2, 2);
     a.transport.send(vec![large_snapshot()]);
     let mut other_connections = Vec::new();
-    let _unread = accept_post(&mut peer, "/raft", &mut other_connections).await;
+    let _stalled_connection = accept_post(&mut peer, "/raft", &mut other_connections).await;
     let started = Instant::now();
     assert_eq!(a.next_report().await, Report::Unreachable(MemberId(2)));
     assert_eq!(started.elapsed().as_secs(), 15);
@@ -113,9 +113,9 @@ impl SnapshotSource for ZeroSource {
     }
 
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read = buffer.len().min((self.len() - self.0) as usize);
-        self.0 += read as u64;
-        Ok(read)
+        let len = buffer.len().min((self.len() - self.0) as usize);
+        self.0 += len as u64;
+        Ok(len)
     }
 
     fn blocks(&self) -> bool {
@@ -123,8 +123,8 @@ impl SnapshotSource for ZeroSource {
     }
 }
 
-/// A network that records the `user_timeout` of each connection. A real one closes a connection that makes no progress
-/// for this long.
+/// A connector that records the `user_timeout` of each connection. A real network closes a connection that makes no
+/// progress for that long.
 struct RecordingConnector {
     net: MemoryNetwork,
     timeouts: Mutex<Vec<Duration>>,
@@ -142,7 +142,7 @@ impl Connector for RecordingConnector {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_database_continues_after_the_receiver_has_paused() {
+async fn a_database_upload_survives_a_receiver_stall() {
     let net = MemoryNetwork::default();
     let connector = Arc::new(RecordingConnector {
         net: net.clone(),
@@ -159,7 +159,7 @@ async fn a_database_continues_after_the_receiver_has_paused() {
         Arc::new(NoSnapshots),
     );
     a.add_peer_at_port(2, 2);
-    let (done, accepted) = oneshot::channel();
+    let (done, done_rx) = oneshot::channel();
     a.transport.send_snapshot(OutgoingSnapshot {
         message: snapshot(1, 2, 9),
         source: Box::new(ZeroSource(0)),
@@ -174,7 +174,7 @@ async fn a_database_continues_after_the_receiver_has_paused() {
         assert!(io.read_buf(&mut received).await.unwrap() > 0);
     }
     io.write_all(NO_CONTENT).await.unwrap();
-    assert!(accepted.await.unwrap());
+    assert!(done_rx.await.unwrap());
     let chunk_timeout = a.transport.config().limits.snapshot_chunk_timeout;
     assert!(PAUSE < chunk_timeout && connector.timeouts.lock().contains(&chunk_timeout));
     a.stop().await;
@@ -206,7 +206,7 @@ impl SnapshotWriter for CountingSink {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_database_is_received_though_the_sender_has_paused() {
+async fn a_database_upload_survives_a_sender_stall() {
     let net = MemoryNetwork::default();
     let listener = listen(&net, 1);
     let address = listener.local_addr();

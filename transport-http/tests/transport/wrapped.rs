@@ -78,7 +78,7 @@ fn wrapped(message: Message) -> Message {
 }
 
 /// A peer of `sender` that accepts wrapped messages. It either opens streams, or lets the sender use its pipeline.
-async fn receiver(id: u64, sender: &Member, has_streams: bool) -> RaftEvents {
+async fn start_receiver(id: u64, sender: &Member, has_streams: bool) -> RaftEvents {
     let mut config = TransportConfig::new(MemberId(id), CLUSTER);
     long_timeouts(&mut config);
     let (transport, events) = Transport::start_with_events(config).unwrap();
@@ -86,10 +86,10 @@ async fn receiver(id: u64, sender: &Member, has_streams: bool) -> RaftEvents {
     if has_streams {
         transport.add_peer(sender.id, &sender.urls()).unwrap();
         // Each stream begins with a link heartbeat of two bytes.
-        let sent = format!("etcd_network_peer_sent_bytes_total{{To={id}}}");
+        let sent_bytes_metric = format!("etcd_network_peer_sent_bytes_total{{To={id}}}");
         sender
             .recorder
-            .wait_until(&sent, |bytes| bytes >= 4.0)
+            .wait_until(&sent_bytes_metric, |bytes| bytes >= 4.0)
             .await;
     }
     events
@@ -109,12 +109,13 @@ fn every_message_arrives_unchanged_over_streams_and_the_pipeline() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     for has_streams in [true, false] {
         let sender = runtime.block_on(Member::start_with(1, long_timeouts));
-        let events = std::cell::RefCell::new(runtime.block_on(receiver(2, &sender, has_streams)));
+        let events =
+            std::cell::RefCell::new(runtime.block_on(start_receiver(2, &sender, has_streams)));
         proptest!(|(sent in messages())| {
             let converted = Message::from_raft_rs(sent.clone());
             prop_assert_eq!(&Message::from_raft_rs_bytes(sent.write_to_bytes()?)?, &converted);
-            if let (Ok(as_for_etcd), 0, 0) = (Message::try_from(sent.clone()), sent.deprecated_priority, sent.commit_term) {
-                prop_assert_eq!(as_for_etcd, converted);
+            if let (Ok(etcd_message), 0, 0) = (Message::try_from(sent.clone()), sent.deprecated_priority, sent.commit_term) {
+                prop_assert_eq!(etcd_message, converted);
             }
             sender.transport.send_raft(vec![sent.clone()])?;
             let received = runtime.block_on(next_message(&mut events.borrow_mut()));
@@ -129,13 +130,13 @@ fn every_message_arrives_unchanged_over_streams_and_the_pipeline() {
 #[tokio::test]
 async fn appends_keep_their_order_and_only_peers_that_opted_in_get_wrapped_ones() {
     let (mut sender, mut other) = start_pair().await;
-    let mut events = receiver(3, &sender, true).await;
+    let mut events = start_receiver(3, &sender, true).await;
     let nth_append = |to, index| match index % 3 {
         0 => wrapped(append(1, to, index, 9)),
         _ => append(1, to, index, 9),
     };
-    let all = (1..=100).flat_map(|index| [nth_append(2, index), nth_append(3, index)]);
-    sender.transport.send(all.collect());
+    let messages = (1..=100).flat_map(|index| [nth_append(2, index), nth_append(3, index)]);
+    sender.transport.send(messages.collect());
     for index in 1..=100 {
         assert_eq!(next_message(&mut events).await, nth_append(3, index));
         if index % 3 != 0 {
@@ -156,7 +157,7 @@ async fn the_pipeline_probes_for_wrapping_support_first_and_after_a_failure() {
     let mut sender = Member::start(1).await;
     let (listener, urls) = fake_peer().await;
     sender.transport.add_remote(MemberId(2), &urls).unwrap();
-    let expect = async |start: &str, status: &str, headers: &str| {
+    let expect_request = async |start: &str, status: &str, headers: &str| {
         let mut raw = RawConnection::accept(&listener).await;
         let head = raw.read_head().await.unwrap();
         assert_eq!(head.start_line, format!("{start} HTTP/1.1"));
@@ -170,24 +171,24 @@ async fn the_pipeline_probes_for_wrapping_support_first_and_after_a_failure() {
     };
     let vote = message(MessageType::RequestVote, 1, 2);
     sender.send(wrapped(vote.clone()));
-    expect(
+    expect_request(
         "GET /raft/wrapped",
         "204 No Content",
         "X-Raft-Wrapped: raft-rs\r\n",
     )
     .await;
     // An etcd member has replaced the peer.
-    expect("POST /raft/wrapped", "404 Not Found", "").await;
+    expect_request("POST /raft/wrapped", "404 Not Found", "").await;
     assert_eq!(sender.next_report().await, Report::Unreachable(MemberId(2)));
 
     sender.send(wrapped(message(MessageType::Snapshot, 1, 2)));
-    expect("GET /raft/wrapped", "404 Not Found", "").await;
+    expect_request("GET /raft/wrapped", "404 Not Found", "").await;
     assert_eq!(sender.next_report().await, Report::Unreachable(MemberId(2)));
     sender
         .expect_snapshot_report(2, SnapshotStatus::Failure)
         .await;
     sender.send(vote);
-    expect("POST /raft", "204 No Content", "").await;
+    expect_request("POST /raft", "204 No Content", "").await;
 }
 
 #[tokio::test]

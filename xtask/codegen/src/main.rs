@@ -38,16 +38,16 @@ fn main() -> ExitCode {
 /// Generates everything. With `--check` it fails if a checked-in file differs from the generated one.
 fn run(check: bool) -> Result<()> {
     let root = workspace::root();
-    let generated = tempfile::tempdir();
-    let generated = generated.context("cannot make a temporary directory")?;
-    generate(&root, generated.path())?;
+    let temp_dir = tempfile::tempdir();
+    let temp_dir = temp_dir.context("cannot make a temporary directory")?;
+    generate(&root, temp_dir.path())?;
     for dir in [MESSAGES_DIR, SCHEMA_DIR] {
-        let checked_in = root.join(dir);
-        let generated = generated.path().join(dir);
+        let checked_in_dir = root.join(dir);
+        let generated_dir = temp_dir.path().join(dir);
         if !check {
-            update(&checked_in, &generated)?;
+            update(&checked_in_dir, &generated_dir)?;
         }
-        compare(&checked_in, &generated)
+        compare(&checked_in_dir, &generated_dir)
             .ok()
             .with_context(|| format!("{dir} is out of date; run `cargo xtask codegen`"))?;
     }

@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_are_named_like_their_types() {
+    fn constant_name_converts_type_names_to_screaming_snake_case() {
         for (name, expected) in [
             (".etcdserverpb.HashKVRequest", "ETCDSERVERPB_HASH_KVREQUEST"),
             (".mvccpb.Event.EventType", "MVCCPB_EVENT_EVENT_TYPE"),

@@ -48,22 +48,24 @@ pub fn seeds(root: &Path, target: &str) -> Vec<(String, Vec<u8>)> {
         "members_file" => vec![("list".into(), members::LIST.into())],
         "peer_report" => members::reports(),
         "metrics" => vec![("scrape".into(), members::METRICS.into())],
-        "backup_delta" => numbered(&[samples::DELTA]),
-        "kubernetes_object" => numbered(samples::KUBERNETES_OBJECTS),
-        "resolver_files" => numbered(&[samples::RESOLV_CONF, samples::HOSTS, samples::NSSWITCH]),
-        "dns_response" => numbered(&[samples::DNS_RESPONSE]),
-        "flags" => numbered(samples::FLAGS),
-        "quoted_words" => numbered(&[r#"put 'a b' "\x00\101\u00e9\U0001f34e\n""#]),
-        "grpc_timeout" => numbered(&["1n", "99999999H", "100000000S"]),
-        "s3_listing" => numbered(&["<Contents><Key>a/../&#x1;&#10;/</Key></Contents>"]),
+        "backup_delta" => numbered_seeds(&[samples::DELTA]),
+        "kubernetes_object" => numbered_seeds(samples::KUBERNETES_OBJECTS),
+        "resolver_files" => {
+            numbered_seeds(&[samples::RESOLV_CONF, samples::HOSTS, samples::NSSWITCH])
+        }
+        "dns_response" => numbered_seeds(&[samples::DNS_RESPONSE]),
+        "flags" => numbered_seeds(samples::FLAGS),
+        "quoted_words" => numbered_seeds(&[r#"put 'a b' "\x00\101\u00e9\U0001f34e\n""#]),
+        "grpc_timeout" => numbered_seeds(&["1n", "99999999H", "100000000S"]),
+        "s3_listing" => numbered_seeds(&["<Contents><Key>a/../&#x1;&#10;/</Key></Contents>"]),
         "request" => clients::encoded_requests(),
-        "wal_records" => numbered(&[samples::WAL_RECORDS]),
+        "wal_records" => numbered_seeds(&[samples::WAL_RECORDS]),
         _ => Vec::new(),
     }
 }
 
 /// Names each input after its position in the list.
-fn numbered(inputs: &[impl AsRef<[u8]>]) -> Vec<(String, Vec<u8>)> {
+fn numbered_seeds(inputs: &[impl AsRef<[u8]>]) -> Vec<(String, Vec<u8>)> {
     let inputs = inputs.iter().enumerate();
     inputs
         .map(|(number, input)| (format!("sample-{number}"), input.as_ref().to_vec()))
@@ -167,13 +169,13 @@ fn message_seeds(dir: &Path) -> Vec<(String, Vec<u8>)> {
     for (name, body) in captured_bodies(dir, "message-from-", &[]) {
         let mut rest = &body[..];
         let mut position = 0;
-        while let Some((length, after)) = rest.split_first_chunk::<8>() {
+        while let Some((length, tail)) = rest.split_first_chunk::<8>() {
             let length = u64::from_be_bytes(*length) as usize;
-            let Some(message) = after.get(..length) else {
+            let Some(message) = tail.get(..length) else {
                 break;
             };
             inputs.push((format!("{name}-{position}"), message.to_vec()));
-            rest = &after[length..];
+            rest = &tail[length..];
             position += 1;
         }
     }

@@ -42,7 +42,7 @@ pub struct Member {
     /// Its data directory.
     pub data_dir: PathBuf,
     /// The file that receives its stdout and stderr.
-    pub log: PathBuf,
+    pub log_path: PathBuf,
     /// Additional flags.
     pub extra_flags: Vec<String>,
     /// A wrapper command that sets up the process and then execs the server, such as `env NAME=VALUE`.
@@ -99,7 +99,7 @@ impl Cluster {
             http_url: None,
             peer_url: url(peer_port),
             data_dir: self.default_data_dir(self.members.len()),
-            log: self.dir.join(format!("{name}.log")),
+            log_path: self.dir.join(format!("{name}.log")),
             extra_flags: extra_flags.iter().map(ToString::to_string).collect(),
             launcher: Vec::new(),
             joins_existing: false,
@@ -185,10 +185,13 @@ impl Cluster {
     pub fn start(&mut self, index: usize) -> Result<()> {
         let mut command = self.command(index);
         let member = &mut self.members[index];
-        let log = File::options().create(true).append(true).open(&member.log);
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(&member.log_path);
         let log = log.and_then(|log| Ok((log.try_clone()?, log)));
         let (stdout, stderr) =
-            log.with_context(|| format!("cannot write {}", member.log.display()))?;
+            log.with_context(|| format!("cannot write {}", member.log_path.display()))?;
         // Members create their Unix sockets in the working directory.
         command.current_dir(&self.dir);
         command.stdin(Stdio::null()).stdout(stdout).stderr(stderr);
@@ -198,11 +201,11 @@ impl Cluster {
 
     /// Waits until every running member is healthy.
     pub fn wait_healthy(&mut self) -> Result<()> {
-        let mut started = self
+        let mut started_members = self
             .members
             .iter_mut()
             .filter(|member| member.process.is_some());
-        started.try_for_each(|member| member.wait_healthy(HEALTHY_TIMEOUT))
+        started_members.try_for_each(|member| member.wait_healthy(HEALTHY_TIMEOUT))
     }
 
     /// Client URLs of all members.
@@ -307,7 +310,7 @@ impl Member {
 
     /// The last lines of its log, for error messages.
     pub fn log_tail(&self) -> String {
-        let text = workspace::read(&self.log).unwrap_or_default();
+        let text = workspace::read(&self.log_path).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(15)..].join("\n")
     }

@@ -27,7 +27,7 @@ pub const SUITE_RELEASES: [(&str, &str); 3] = [
 ];
 /// The tools in `xtask/peers/` that use etcd's Go client library.
 pub const CLIENTS: [&str; 2] = ["clientv3", "clientv3-3.5.0"];
-/// The tool in `xtask/peers/` that provides the clients for `compare clients`.
+/// The tool in `xtask/peers/` that provides the client workloads for `compare clients`.
 pub const MIXES_TOOL: &str = "mixes";
 
 /// Builds the Go binaries that CI runs. Each workflow builds what it needs anyway, but this can run in parallel with

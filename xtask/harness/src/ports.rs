@@ -12,7 +12,7 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-/// Below the OS's ephemeral ports, and below the ports that etcd's own tests use.
+/// The range to allocate from. It lies below the OS's ephemeral ports, and below the ports that etcd's own tests use.
 const PORTS: Range<u16> = 10_000..20_000;
 const PORTS_PER_BLOCK: u16 = 20;
 const BLOCKS: u32 = ((PORTS.end - PORTS.start) / PORTS_PER_BLOCK) as u32;
@@ -30,7 +30,7 @@ pub fn free_port() -> io::Result<u16> {
 
 struct Reservation {
     held_blocks: VecDeque<UdpSocket>,
-    unused: Range<u16>,
+    unused_ports: Range<u16>,
     tried_blocks: u32,
 }
 
@@ -38,7 +38,7 @@ impl Reservation {
     const fn new() -> Reservation {
         Reservation {
             held_blocks: VecDeque::new(),
-            unused: 0..0,
+            unused_ports: 0..0,
             tried_blocks: 0,
         }
     }
@@ -46,16 +46,16 @@ impl Reservation {
     fn take(&mut self) -> io::Result<u16> {
         let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
         for _ in 0..=BLOCKS {
-            if let Some(port) = self.unused.find(is_free) {
+            if let Some(port) = self.unused_ports.find(is_free) {
                 return Ok(port);
             }
             self.tried_blocks += 1;
             let block = (std::process::id() + self.tried_blocks) % BLOCKS;
-            let first = PORTS.start + block as u16 * PORTS_PER_BLOCK;
-            if let Ok(socket) = UdpSocket::bind((Ipv4Addr::LOCALHOST, first)) {
+            let first_port = PORTS.start + block as u16 * PORTS_PER_BLOCK;
+            if let Ok(socket) = UdpSocket::bind((Ipv4Addr::LOCALHOST, first_port)) {
                 self.held_blocks.push_front(socket);
                 self.held_blocks.truncate(HELD_BLOCKS_MAX);
-                self.unused = first + 1..first + PORTS_PER_BLOCK;
+                self.unused_ports = first_port + 1..first_port + PORTS_PER_BLOCK;
             }
         }
         let message = format!("no port in {PORTS:?} is free on 127.0.0.1");

@@ -190,9 +190,9 @@ fn parse_labels(mut rest: &str) -> Option<(Vec<(String, String)>, &str)> {
         if let Some(rest) = rest.strip_prefix('}') {
             return Some((labels, rest));
         }
-        let (name, after) = rest.split_once("=\"")?;
+        let (name, value_text) = rest.split_once("=\"")?;
         let mut value = String::new();
-        let mut characters = after.char_indices();
+        let mut characters = value_text.char_indices();
         let end = loop {
             match characters.next()? {
                 (_, '\\') => value.push(match characters.next()?.1 {
@@ -204,7 +204,7 @@ fn parse_labels(mut rest: &str) -> Option<(Vec<(String, String)>, &str)> {
             }
         };
         labels.push((name.into(), value));
-        rest = &after[end + 1..];
+        rest = &value_text[end + 1..];
     }
 }
 
@@ -257,7 +257,7 @@ mod tests {
         h_bucket{To=\"b\",le=\"+Inf\"} 2\nh_sum{To=\"b\"} 4.5\nh_count{To=\"b\"} 2\n# TYPE g gauge\ng NaN\n";
 
     #[test]
-    fn names_types_labels_and_bounds_are_read() {
+    fn parses_names_types_labels_and_bucket_bounds() {
         let scrape = Scrape::parse(TEXT).unwrap();
         let families =
             parse_families("a_total counter x,y -\nh histogram To 0.1,1048576.0\ng gauge - -\n")
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_label_sets_and_ignores_longer_names() {
+    fn sum_adds_all_label_sets_and_matches_the_exact_name() {
         let scrape = "# TYPE a counter\na{To=\"1\"} 2\na{To=\"2\"} 3.5\nab 7\nb 1\n";
         assert_eq!(sum(scrape, "a"), Some(5.5));
         assert_eq!(sum(scrape, "a{To=\"2\"}"), Some(3.5));
@@ -286,10 +286,10 @@ mod tests {
     #[test]
     fn every_difference_is_reported() {
         let scrape = Scrape::parse(TEXT).unwrap();
-        let other =
+        let expected =
             parse_families("a_total gauge x,y -\nh histogram From 0.1,1048576.0\nz gauge - -\n")
                 .unwrap();
-        let differences = scrape.differences(&other);
+        let differences = scrape.differences(&expected);
         assert_eq!(differences.len(), 3);
         assert_eq!(differences[2], "z is missing");
     }

@@ -71,8 +71,8 @@ pub fn create(path: &Path) -> Result<File> {
 /// Redirects a command's stdout and stderr to a new file.
 pub fn log_to(command: &mut Command, log: &Path) -> Result<()> {
     let file = create(log)?;
-    let shared = file.try_clone()?;
-    command.stdout(shared).stderr(file);
+    let file_clone = file.try_clone()?;
+    command.stdout(file_clone).stderr(file);
     Ok(())
 }
 
@@ -167,8 +167,8 @@ pub fn in_ci() -> bool {
     env::var_os("CI").is_some_and(|value| !value.is_empty() && value != "false")
 }
 
-/// Records that a check was skipped: the workflow continues, and is finally reported as not tried. In CI this is an
-/// error.
+/// Records that a check was skipped. The workflow continues, and its final status is "not tried". In CI, a skipped
+/// check is an error.
 pub fn skip(reason: String) -> Result<()> {
     if in_ci() {
         bail!(reason);

@@ -29,7 +29,7 @@ impl BackgroundProcess {
     pub fn start(command: &mut Command) -> Result<BackgroundProcess> {
         let name = command.get_program().to_string_lossy().into_owned();
         let mut process = Process::start(command.stdin(Stdio::piped()).stdout(Stdio::piped()))?;
-        let mut output = process
+        let mut stdout = process
             .child
             .stdout
             .take()
@@ -38,7 +38,7 @@ impl BackgroundProcess {
         // This thread exits when the process does, or when the receiver is dropped.
         thread::spawn(move || {
             let mut chunk = [0; 4096];
-            while let Ok(len @ 1..) = output.read(&mut chunk) {
+            while let Ok(len @ 1..) = stdout.read(&mut chunk) {
                 if sender.send(chunk[..len].to_vec()).is_err() {
                     break;
                 }
@@ -54,13 +54,13 @@ impl BackgroundProcess {
 
     /// Writes a line to its stdin.
     pub fn write_line(&mut self, line: &str) -> Result<()> {
-        let input = self
+        let stdin = self
             .process
             .child
             .stdin
             .as_mut()
             .context("a program has no input")?;
-        writeln!(input, "{line}").with_context(|| format!("{} does not read", self.name))
+        writeln!(stdin, "{line}").with_context(|| format!("{} does not read", self.name))
     }
 
     /// Waits until the process prints `text`. Any other output is an error.

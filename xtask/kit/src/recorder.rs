@@ -8,7 +8,7 @@ use metrics::{
 };
 use tokio::{sync::watch, time::timeout};
 
-/// A test that waits this long has failed.
+/// How long `wait_until` waits before it fails the test.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Records the value and the update count of each series, keyed by names such as `name{Label=value,…}`. The value of a

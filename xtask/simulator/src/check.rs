@@ -76,7 +76,7 @@ pub fn check(history: &History) -> CheckResult {
     refused_connections::check_elections(history)?;
     if history.settings.replica {
         return members::check_liveness(history)
-            .and_then(|()| ledger::check_linearizable(&history.ledger_calls));
+            .and_then(|()| ledger::check_linearizable(&history.ledger_rpcs));
     }
     let model = &Model::replay(&log);
     let results = [

@@ -17,7 +17,7 @@ pub use self::rpcs::{query_readiness, save_backup};
 use crate::{
     channel::{Receiver, Sender},
     cluster::Cluster,
-    history::{Call, NO_CONNECTION, is_rejection},
+    history::{NO_CONNECTION, Rpc, is_rejection},
     member::{Connection, Member},
     system,
 };
@@ -25,10 +25,10 @@ use crate::{
 /// Name, password and role of the only user.
 pub const ROOT: &str = "root";
 /// If a stopping member fails a request within this time, the request counts as rejected rather than interrupted.
-const REJECTION_MAX: Duration = Duration::from_millis(1);
+const MAX_REJECTION_DELAY: Duration = Duration::from_millis(1);
 /// Delay after an error.
 const BACKOFF: Duration = Duration::from_millis(100);
-/// One in this many RPCs is delayed in transit, and another one loses its connection.
+/// One in this many RPCs is delayed in transit, and the same proportion loses its connection.
 const FLAKY_ONE_IN: u32 = 100;
 /// Maximum length of that delay, and maximum time until that connection is lost.
 const MAX_FLAKY_DELAY: Duration = Duration::from_millis(20);
@@ -140,14 +140,14 @@ impl Client {
             }
         }
         let finished_at = system::now();
-        let rpc = Call {
+        let rpc = Rpc {
             member,
             sent_at,
             finished_at,
             request,
             response: result.clone(),
         };
-        journal.lock().history.add(rpc);
+        journal.lock().history.add_rpc(rpc);
         if let Err(error) = &result {
             self.recover(error).await;
         }
@@ -190,7 +190,7 @@ impl Client {
                     .ok_or(ServerError::Stopped)??,
                 _ => match member.call(path, request).await {
                     Err(ServerError::Stopped)
-                        if is_graceful && system::now() - arrived_at < REJECTION_MAX =>
+                        if is_graceful && system::now() - arrived_at < MAX_REJECTION_DELAY =>
                     {
                         return Err(ServerError::Other(NO_CONNECTION.into()));
                     }
@@ -223,7 +223,7 @@ impl Client {
     /// After an error, logs in again or switches to another member.
     pub async fn recover(&mut self, error: &ServerError) {
         // Errors from watches, locks and elections carry only the message text.
-        let is_error = |known: ApplyError| error.to_string().contains(&known.to_string());
+        let is_error = |expected: ApplyError| error.to_string().contains(&expected.to_string());
         let needs_login = is_error(ApplyError::UserEmpty) || is_error(ApplyError::InvalidAuthToken);
         if !(needs_login && self.log_in().await.is_ok()) {
             match self.is_round_robin {

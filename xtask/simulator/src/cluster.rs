@@ -25,7 +25,7 @@ use crate::{
     system,
 };
 
-/// All machines. Only tasks of the first process use it, and they share one thread.
+/// All machines of a run. Only tasks of the simulation's first process use this type, and they all run on one thread.
 pub struct Cluster {
     pub journal: Journal,
     pub network: Network,
@@ -280,11 +280,11 @@ impl Cluster {
         self.journal.lock().history.machines.push(machines);
     }
 
-    /// Injects a network, disk, clock or process fault until `during` completes.
+    /// Injects a network, disk, clock or process fault until `future` completes.
     pub async fn inject_fault<T>(
         self: &Arc<Self>,
         injection: &InjectedFault,
-        during: impl Future<Output = T>,
+        future: impl Future<Output = T>,
     ) -> T {
         for machine_id in injection.members.iter().copied() {
             match injection.fault {
@@ -301,7 +301,7 @@ impl Cluster {
         }
         self.state.lock().faults.push(injection.clone());
         self.update();
-        let result = during.await;
+        let result = future.await;
         self.state
             .lock()
             .faults
@@ -354,11 +354,11 @@ impl Cluster {
                     Fault::Kill | Fault::PowerLoss | Fault::Stop => is_down = true,
                     Fault::Pause => is_paused = true,
                     Fault::Clock { seconds } => {
-                        let wall = clock
+                        let wall_secs = clock
                             .wall_epoch
                             .as_secs()
                             .saturating_add_signed(seconds.into());
-                        clock.wall_epoch = Duration::from_secs(wall);
+                        clock.wall_epoch = Duration::from_secs(wall_secs);
                     }
                     Fault::SlowDisk { .. } | Fault::HungDisk { .. } => is_slow = true,
                     _ => {}
@@ -407,28 +407,40 @@ impl Cluster {
 
     fn link(&self, faults: &[InjectedFault], from: &usize, to: &usize) -> Link {
         let mut link = Link {
-            delay: Duration::from_micros(self.settings.network_us),
+            max_latency: Duration::from_micros(self.settings.network_us),
             ..Link::default()
         };
         for InjectedFault { fault, members, .. } in faults {
-            let from = members.contains(from);
-            let to = members.contains(to);
+            let source_affected = members.contains(from);
+            let target_affected = members.contains(to);
             match *fault {
-                Fault::Cut => link.is_closed |= from != to,
-                Fault::Split => link.is_closed |= from && to,
-                Fault::Deaf | Fault::PowerLoss => link.is_closed |= to,
-                Fault::Mute => link.is_closed |= from,
-                Fault::Firewall => link.refuses_connections |= from,
-                Fault::Unreachable => link.refuses_connections |= to,
-                Fault::Reject(Connections::Inbound) => link.resets_connections |= !from && to,
-                Fault::Reject(Connections::Outbound) => link.resets_connections |= from && !to,
-                Fault::Reject(Connections::Both) => link.resets_connections |= from != to,
-                Fault::Reject(Connections::Among) => link.resets_connections |= from && to,
-                Fault::SlowNetwork { ms } if from || to => link.delay = Duration::from_millis(ms),
-                Fault::Narrow { mb } if from || to => {
+                Fault::Cut => link.is_closed |= source_affected != target_affected,
+                Fault::Split => link.is_closed |= source_affected && target_affected,
+                Fault::Deaf | Fault::PowerLoss => link.is_closed |= target_affected,
+                Fault::Mute => link.is_closed |= source_affected,
+                Fault::Firewall => link.refuses_connections |= source_affected,
+                Fault::Unreachable => link.refuses_connections |= target_affected,
+                Fault::Reject(Connections::Inbound) => {
+                    link.resets_connections |= !source_affected && target_affected
+                }
+                Fault::Reject(Connections::Outbound) => {
+                    link.resets_connections |= source_affected && !target_affected
+                }
+                Fault::Reject(Connections::Both) => {
+                    link.resets_connections |= source_affected != target_affected
+                }
+                Fault::Reject(Connections::Among) => {
+                    link.resets_connections |= source_affected && target_affected
+                }
+                Fault::SlowNetwork { ms } if source_affected || target_affected => {
+                    link.max_latency = Duration::from_millis(ms)
+                }
+                Fault::Narrow { mb } if source_affected || target_affected => {
                     link.rate = Some(u64::from(mb.max(1)) * 1_000_000)
                 }
-                Fault::PacketLoss { percent } if from || to => link.loss = to_fraction(percent),
+                Fault::PacketLoss { percent } if source_affected || target_affected => {
+                    link.loss = to_fraction(percent)
+                }
                 _ => {}
             }
         }

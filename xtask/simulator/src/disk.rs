@@ -41,7 +41,7 @@ pub struct Drive {
     state: Mutex<State>,
 }
 
-/// How well a disk works.
+/// The faults that currently affect a disk.
 #[derive(Clone, Copy, Default)]
 pub struct DiskHealth {
     /// Maximum duration of a sync.
@@ -162,7 +162,7 @@ impl Drive {
 
     /// Waits until an open file can be written.
     pub fn wait_for_write(&self, fd: c_int) {
-        while self.health_of(fd).is_frozen {
+        while self.health_for_fd(fd).is_frozen {
             thread::sleep(HANG_POLL_INTERVAL);
         }
     }
@@ -202,8 +202,8 @@ impl Drive {
     }
 
     pub fn close(&self, fd: c_int) -> io::Result<()> {
-        let closed = self.state.lock().open_files.remove(&fd);
-        closed.map(drop).ok_or_else(bad_descriptor)
+        let entry = self.state.lock().open_files.remove(&fd);
+        entry.map(drop).ok_or_else(bad_descriptor)
     }
 
     /// Resolves a name relative to an open directory, or to the working directory.
@@ -257,7 +257,7 @@ impl Drive {
         fd: c_int,
         change: impl FnOnce(&dyn DiskFile) -> io::Result<()>,
     ) -> io::Result<()> {
-        self.maybe_inject_error(self.volume_of(fd));
+        self.maybe_inject_error(self.volume_for_fd(fd));
         change(self.state.lock().file(fd)?)
     }
 
@@ -285,7 +285,7 @@ impl Drive {
     }
 
     pub fn sync(&self, fd: c_int) -> io::Result<()> {
-        self.maybe_inject_error(self.volume_of(fd));
+        self.maybe_inject_error(self.volume_for_fd(fd));
         match self.state.lock().get(fd)? {
             (path, OpenFile::Directory(_)) => self.disk(path).sync_dir(path),
             (_, OpenFile::File(file)) => file.sync_data(),
@@ -308,12 +308,12 @@ impl Drive {
         self.state.lock().health[volume_index(path)]
     }
 
-    fn health_of(&self, fd: c_int) -> DiskHealth {
-        let volume = self.volume_of(fd);
+    fn health_for_fd(&self, fd: c_int) -> DiskHealth {
+        let volume = self.volume_for_fd(fd);
         self.state.lock().health[volume]
     }
 
-    fn volume_of(&self, fd: c_int) -> usize {
+    fn volume_for_fd(&self, fd: c_int) -> usize {
         let mut state = self.state.lock();
         state.get(fd).map_or(0, |(path, _)| volume_index(path))
     }

@@ -58,7 +58,7 @@ struct Export {
     kind: &'static str,
 }
 
-/// Records the exported states. The check of backups compares them with the model.
+/// Records the exported states. The backup check later compares them with the model.
 pub async fn record_exports(cluster: &Arc<Cluster>) {
     let client = &mut Client::new(cluster.clone(), 0);
     client.member = cluster.leader();
@@ -118,14 +118,14 @@ pub async fn record_exports(cluster: &Arc<Cluster>) {
 /// Whether the run started with a bucket outage, and nothing else prevented the first leader from storing its first
 /// base.
 fn must_cover_outage(cluster: &Cluster) -> bool {
-    let numbers = cluster.machine_ids();
-    let all_remain = (0..cluster.settings.members).all(|number| numbers.contains(&number));
+    let machine_ids = cluster.machine_ids();
+    let has_all_initial_members = (0..cluster.settings.members).all(|id| machine_ids.contains(&id));
     cluster.settings.bucket_outage_ms.is_some_and(|outage_ms| {
         let store_deadline = Duration::from_millis(2 * outage_ms);
         let journal = cluster.journal.lock();
         let was_fault_free =
-            (journal.history.faults.iter()).all(|(time, _)| time.start >= store_deadline);
-        all_remain && was_fault_free && outage_ms > 2 * EARLY_BASE_MS
+            (journal.history.faults.iter()).all(|(period, _)| period.start >= store_deadline);
+        has_all_initial_members && was_fault_free && outage_ms > 2 * EARLY_BASE_MS
     })
 }
 
@@ -163,13 +163,15 @@ fn export_all(written_revision: i64) -> Result<(Vec<Export>, bool), BackupError>
         })
     };
     let histories = archive.histories()?;
-    let with_base = histories.iter().filter(|history| !history.bases.is_empty());
-    let newest = with_base.clone().max_by_key(|history| history.end().index);
+    let histories_with_base = histories.iter().filter(|history| !history.bases.is_empty());
+    let newest = histories_with_base
+        .clone()
+        .max_by_key(|history| history.end().index);
     let newest = newest.ok_or_else(|| BackupError::NoBase("of any name".into()))?;
     let mut exports = vec![export(newest, Target::End, "end", "exports")?];
     exports[0].min_revision = written_revision;
     let mut has_early_base = false;
-    for history in with_base {
+    for history in histories_with_base {
         archive.verify(history)?;
         let (first, _) = history.bases[0];
         has_early_base |= history.id == histories[0].id
@@ -181,18 +183,21 @@ fn export_all(written_revision: i64) -> Result<(Vec<Export>, bool), BackupError>
         }
     }
     let histories = archive.histories()?;
-    let member_of = |history| archive.info(history).map(|info| info.member_id).ok();
+    let member_id_for = |history| archive.info(history).map(|info| info.member_id).ok();
     for history in &histories {
         let Some(((first, _), (last, _))) = history.segments.first().zip(history.segments.last())
         else {
             continue;
         };
-        // A restart puts the first entries at risk.
+        // The first entries of a history are the most likely to be lost in a restart, so they are chosen more often.
         let last = if rand::random() { first } else { last }.last;
         let index = rand::random_range(first.first..=last);
-        let member = member_of(history);
-        let member_histories =
-            Vec::from_iter(histories.iter().filter(|other| member_of(other) == member));
+        let member = member_id_for(history);
+        let member_histories = Vec::from_iter(
+            histories
+                .iter()
+                .filter(|other| member_id_for(other) == member),
+        );
         let kind = match history.bases.first() {
             Some((base, _)) if base.index < index => "exports",
             _ if is_between_bases(history, &member_histories, index - 1) => "joined exports",
@@ -208,11 +213,11 @@ fn export_all(written_revision: i64) -> Result<(Vec<Export>, bool), BackupError>
     Ok((exports, has_early_base))
 }
 
-/// Whether all entries are present from a base before `history` to the next base after `index`. `all` holds all
+/// Whether all entries are present from a base before `history` to the next base after `index`. `histories` holds all
 /// histories of the same member.
-fn is_between_bases(history: &History, all: &[&History], index: u64) -> bool {
-    let has_entries = |histories: &[&History], after: u64, until: u64| {
-        let segments = histories.iter().flat_map(|history| &history.segments);
+fn is_between_bases(history: &History, histories: &[&History], index: u64) -> bool {
+    let has_entries = |candidates: &[&History], after: u64, until: u64| {
+        let segments = candidates.iter().flat_map(|history| &history.segments);
         (after + 1..=until).all(|index| {
             (segments.clone()).any(|(name, _)| (name.first..=name.last).contains(&index))
         })
@@ -220,20 +225,20 @@ fn is_between_bases(history: &History, all: &[&History], index: u64) -> bool {
     let start_index = history.segments[0].0.first - 1;
     // Only a base after one of its entries proves that the history continues the one before it.
     let is_later = |other: &&History| {
-        let after_base = other.bases.first().map(|(base, _)| base.index);
-        let after_entry = other.segments.first().map(|(name, _)| name.first - 1);
-        after_base.into_iter().chain(after_entry).min() > Some(start_index)
+        let first_base_index = other.bases.first().map(|(base, _)| base.index);
+        let first_prev_index = other.segments.first().map(|(name, _)| name.first - 1);
+        first_base_index.into_iter().chain(first_prev_index).min() > Some(start_index)
     };
-    let later_histories = Vec::from_iter(all.iter().copied().filter(is_later).chain([history]));
-    let mut bases = all.iter().flat_map(|history| &history.bases);
-    bases.any(|(base, _)| base.index <= start_index && has_entries(all, base.index, start_index))
-        && match history.bases.first() {
-            Some((base, _)) => has_entries(&[history], index, base.index),
-            None => (later_histories
-                .iter()
-                .filter_map(|later| later.bases.first()))
-            .any(|(base, _)| {
-                base.index >= index && has_entries(&later_histories, index, base.index)
-            }),
-        }
+    let later_histories =
+        Vec::from_iter(histories.iter().copied().filter(is_later).chain([history]));
+    let mut bases = histories.iter().flat_map(|history| &history.bases);
+    bases.any(|(base, _)| {
+        base.index <= start_index && has_entries(histories, base.index, start_index)
+    }) && match history.bases.first() {
+        Some((base, _)) => has_entries(&[history], index, base.index),
+        None => (later_histories
+            .iter()
+            .filter_map(|later| later.bases.first()))
+        .any(|(base, _)| base.index >= index && has_entries(&later_histories, index, base.index)),
+    }
 }

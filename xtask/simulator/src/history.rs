@@ -12,7 +12,7 @@ use kvstore::{
 use node_bin::grpc::error::ServerError;
 use raft_node::audit::Violation;
 
-pub use self::members_file::{ListEvent, LoggedChange, LoggedMember, Membership};
+pub use self::members_file::{LoggedChange, LoggedMember, MembersFileEvent, Membership};
 use crate::{
     ledger,
     plan::{Fault, Settings, Volume},
@@ -28,7 +28,7 @@ pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub struct History {
     pub settings: Settings,
-    /// The set of machine numbers after each change, with the time of the change.
+    /// The set of machine IDs after each change, with the time of the change.
     pub machines: Vec<(Duration, Vec<usize>)>,
     /// When each member process started.
     pub starts: Vec<(Duration, usize)>,
@@ -43,8 +43,8 @@ pub struct History {
     pub election_events: Vec<(Duration, usize)>,
     /// The end time and the replica of each leadership transfer attempt that a slow snapshot caused.
     pub snapshot_transfers: Vec<(Duration, usize)>,
-    /// Values of [`Call`], for all methods.
-    calls: Vec<Box<dyn Any + Send>>,
+    /// Values of [`Rpc`], for all methods.
+    rpcs: Vec<Box<dyn Any + Send>>,
     pub watches: Vec<Watch>,
     /// Number of watches whose events are never read.
     pub unread_watches: usize,
@@ -56,7 +56,7 @@ pub struct History {
     pub probes: Vec<Probe>,
     pub backups: Vec<Backup>,
     /// Client requests to replicas.
-    pub ledger_calls: Vec<LedgerCall>,
+    pub ledger_rpcs: Vec<LedgerRpc>,
     /// The periods during which faults were active, ordered by end time.
     pub faults: Vec<(Range<Duration>, InjectedFault)>,
     /// Panics, unexpected member exits and missed deadlines: the violated rule and a description.
@@ -66,7 +66,7 @@ pub struct History {
     /// The input of the operator-mistake checks, each with its machine.
     pub observations: Vec<(Duration, usize, Observation)>,
     /// The input of the `--members-file` checks, each with its machine.
-    pub list_events: Vec<(Duration, usize, ListEvent)>,
+    pub members_file_events: Vec<(Duration, usize, MembersFileEvent)>,
     /// The first rule about cloned, old or rolled-back volumes that the operator has seen violated, with the machine.
     pub volume_violation: Option<(Duration, usize, &'static str)>,
     /// Whether more voters have lost their data than a cluster with `--members-file` is certain to survive.
@@ -139,7 +139,7 @@ pub struct Leadership {
 
 /// A request with its response.
 #[derive(Clone, Debug)]
-pub struct Call<M: Method> {
+pub struct Rpc<M: Method> {
     pub member: usize,
     pub sent_at: Duration,
     pub finished_at: Duration,
@@ -149,7 +149,7 @@ pub struct Call<M: Method> {
 
 /// A request to a replica, from its first attempt to its last response.
 #[derive(Clone, Debug)]
-pub struct LedgerCall {
+pub struct LedgerRpc {
     /// The member that received the last attempt.
     pub member: usize,
     pub time: Range<Duration>,
@@ -243,30 +243,30 @@ pub struct Survivor {
 }
 
 impl History {
-    pub fn add<M: Method>(&mut self, call: Call<M>) {
-        self.calls.push(Box::new(call));
+    pub fn add_rpc<M: Method>(&mut self, rpc: Rpc<M>) {
+        self.rpcs.push(Box::new(rpc));
     }
 
     /// When the last fault ended.
     pub fn faults_end(&self) -> Duration {
         self.faults
             .last()
-            .map_or(Duration::ZERO, |(time, _)| time.end)
+            .map_or(Duration::ZERO, |(period, _)| period.end)
     }
 
-    /// All calls of a method.
-    pub fn calls<M: Method>(&self) -> impl Iterator<Item = &Call<M>> {
-        self.calls.iter().filter_map(|call| call.downcast_ref())
+    /// All RPCs of a method.
+    pub fn rpcs<M: Method>(&self) -> impl Iterator<Item = &Rpc<M>> {
+        self.rpcs.iter().filter_map(|rpc| rpc.downcast_ref())
     }
 
-    /// The successful calls of a method, with their responses.
-    pub fn responses<M: Method>(&self) -> impl Iterator<Item = (&Call<M>, &M::Response)> {
-        let calls = self.calls::<M>();
-        calls.filter_map(|call| Some((call, call.response.as_ref().ok()?)))
+    /// The successful RPCs of a method, with their responses.
+    pub fn responses<M: Method>(&self) -> impl Iterator<Item = (&Rpc<M>, &M::Response)> {
+        let rpcs = self.rpcs::<M>();
+        rpcs.filter_map(|rpc| Some((rpc, rpc.response.as_ref().ok()?)))
     }
 }
 
-impl<M: Method> fmt::Display for Call<M> {
+impl<M: Method> fmt::Display for Rpc<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let member = self.member;
         let sent_at = Time(self.sent_at);
@@ -284,7 +284,7 @@ impl<M: Method> fmt::Display for Call<M> {
     }
 }
 
-impl fmt::Display for LedgerCall {
+impl fmt::Display for LedgerRpc {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let member = self.member;
         let sent_at = Time(self.time.start);
@@ -335,8 +335,8 @@ pub fn summarize(message: &impl fmt::Debug) -> String {
     const OMITTED_FIELDS: [&str; 3] = ["cluster_id", "member_id", "raft_term"];
     let text = format!("{message:#?}").replace("..", "");
     let lines = text.lines().map(str::trim);
-    let lines = lines.filter(|line| !UNSET_SUFFIXES.iter().any(|end| line.ends_with(end)));
-    let lines = lines.filter(|line| !OMITTED_FIELDS.iter().any(|start| line.starts_with(start)));
+    let lines = lines.filter(|line| !UNSET_SUFFIXES.iter().any(|suffix| line.ends_with(suffix)));
+    let lines = lines.filter(|line| !OMITTED_FIELDS.iter().any(|prefix| line.starts_with(prefix)));
     let text = lines.collect::<Vec<_>>().join(" ");
     text.replace("( ", "(")
         .replace(", )", ")")

@@ -23,7 +23,7 @@ use tracing_subscriber::{
 
 use crate::{
     channel::{Receiver, Sender, channel},
-    history::{Applied, History, Leadership, ListEvent, Observation},
+    history::{Applied, History, Leadership, MembersFileEvent, Observation},
     system::{self, Process},
 };
 
@@ -195,26 +195,26 @@ impl JournalState {
             }
             return Vec::new();
         }
-        let triggered = self.cues.extract_if(.., |(cue, _)| text.contains(&**cue));
-        let triggered = triggered.collect();
+        let triggered_cues = self.cues.extract_if(.., |(cue, _)| text.contains(&**cue));
+        let triggered_cues = triggered_cues.collect();
         if is_outsider {
             let member = Some(member);
             let text = format!("{level} {text}");
             self.lines
                 .extend((target != "disk").then_some(Line { at, member, text }));
-            return triggered;
+            return triggered_cues;
         }
         self.record_healing_step(at, member, &text);
         if self.history.settings.members_file
-            && let Some(event) = ListEvent::parse(&text)
+            && let Some(event) = MembersFileEvent::parse(&text)
         {
-            self.history.list_events.push((at, member, event));
-            if let ListEvent::Decides(_) = event {
+            self.history.members_file_events.push((at, member, event));
+            if let MembersFileEvent::Decides(_) = event {
                 self.count("changes of members");
             }
         }
         if target == "disk" {
-            return triggered;
+            return triggered_cues;
         }
         let term = text
             .rsplit_once(" at term ")
@@ -271,7 +271,7 @@ impl JournalState {
         let member = Some(member);
         let text = format!("{level} {text}");
         self.lines.push(Line { at, member, text });
-        triggered
+        triggered_cues
     }
 }
 

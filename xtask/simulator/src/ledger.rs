@@ -86,7 +86,8 @@ impl Replicated for Ledger {
         Self::decode(reader)
     }
 
-    /// Returns a view only half of the time, so that a run exercises both ways to write a snapshot. Both take a while.
+    /// Returns a view only half of the time, so that a run exercises both ways to write a snapshot. Both are
+    /// deliberately slow.
     fn snapshot_view(&self) -> Option<raft_node_replica::View> {
         let copy = self.hash.is_multiple_of(2).then(|| self.clone())?;
         Some(Box::new(move |writer| copy.snapshot(writer)))

@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use xtask::cli::{self, XtaskCommand};
 
-// rustfmt finds the modules in this macro.
+// `cfg_if!` is used because rustfmt can find the modules declared inside it.
 cfg_if::cfg_if! {
     if #[cfg(target_os = "linux")] {
         mod audit;
@@ -72,7 +72,7 @@ fn simulate(options: cli::Simulate) -> Result<()> {
     if let Some(output_mode) = options.here {
         return run_in_process(&output_mode);
     }
-    // Containers often forbid it.
+    // Containers often forbid disabling ASLR, so a failure is only a warning.
     if let Err(error) = system::disable_aslr() {
         eprintln!("Runs may not repeat, because random addresses cannot be switched off: {error}");
     }

@@ -69,7 +69,7 @@ pub enum Exit {
 impl Member {
     /// Starts a member on the network. The channel reports when it wants to exit; the caller must then kill it.
     pub fn start(
-        number: usize,
+        machine_id: usize,
         flags: Vec<String>,
         clock: Clock,
         drive: Arc<Drive>,
@@ -77,7 +77,7 @@ impl Member {
     ) -> (Member, Receiver<Exit>) {
         Member::spawn(clock, drive, move |is_ready, jobs| {
             let port = ClientPort {
-                number,
+                machine_id,
                 network,
                 is_ready,
                 connection: Mutex::default(),
@@ -105,13 +105,13 @@ impl Member {
         let (jobs, receiver) = channel();
         let (exit_tx, exit_rx) = channel();
         let is_ready = Arc::<AtomicBool>::default();
-        let ready = is_ready.clone();
+        let ready_flag = is_ready.clone();
         let process = Process::start(clock, drive.clone(), move || {
             let mut runtime = Builder::new_multi_thread();
             let runtime = runtime.worker_threads(WORKERS).enable_time().build();
             let runtime = runtime.expect("a runtime without sockets needs nothing of the system");
             runtime.block_on(async {
-                let result = tokio::spawn(main(ready, receiver)).await;
+                let result = tokio::spawn(main(ready_flag, receiver)).await;
                 exit_tx.send(result.unwrap_or_else(|panic| Exit::Failed(panic.to_string())));
             });
             runtime.shutdown_background();
@@ -134,12 +134,13 @@ impl Member {
         self.is_ready.load(Relaxed)
     }
 
-    /// Runs a call on the member's runtime. The channel gets what the call sends, and then its result.
+    /// Runs a request handler on the member's runtime. The channel receives whatever the handler sends, followed by its
+    /// result.
     ///
-    /// Dropping the channel cancels the call, as closing a connection would.
+    /// Dropping the channel cancels the handler, as closing a connection would.
     pub fn call<T, F>(
         &self,
-        call: impl FnOnce(Connection, Sender<T>) -> F + Send + 'static,
+        handler: impl FnOnce(Connection, Sender<T>) -> F + Send + 'static,
     ) -> Receiver<T>
     where
         F: Future<Output = T> + Send + 'static,
@@ -149,7 +150,7 @@ impl Member {
         self.jobs.send(Job::Server(Box::new(move |connection| {
             tokio::spawn(async move {
                 tokio::select! {
-                    result = call(connection, response_tx.clone()) => response_tx.finish(result),
+                    result = handler(connection, response_tx.clone()) => response_tx.finish(result),
                     () = response_tx.closed() => {}
                 }
             });
@@ -171,22 +172,22 @@ impl Member {
     }
 }
 
-/// The flags that each member needs.
-pub fn flags(name: &str, number: usize) -> Vec<String> {
-    let url = url(number);
+/// The flags that every member needs.
+pub fn flags(name: &str, machine_id: usize) -> Vec<String> {
+    let url = url(machine_id);
     vec![
         format!("--name={name}"),
         "--data-dir=/data".into(),
         format!("--listen-peer-urls={url}"),
         format!("--initial-advertise-peer-urls={url}"),
-        format!("--advertise-client-urls={}", client_url(number)),
+        format!("--advertise-client-urls={}", client_url(machine_id)),
     ]
 }
 
 /// Where clients reach the member that currently runs in a process. A self-healing process runs several members in
 /// succession.
 struct ClientPort {
-    number: usize,
+    machine_id: usize,
     network: Network,
     is_ready: Arc<AtomicBool>,
     connection: Mutex<Option<Connection>>,
@@ -210,7 +211,7 @@ impl ClientPort {
         }
         *self.connection.lock() = Some(Arc::new(Mutex::new(running.client())));
         self.is_ready.store(true, Relaxed);
-        running.serve_connections(self.network.listen(self.number, PortKind::Clients));
+        running.serve_connections(self.network.listen(self.machine_id, PortKind::Clients));
         let _guard = OpenPortGuard(self);
         pending().await
     }
@@ -231,7 +232,7 @@ async fn run(flags: Vec<String>, port: Arc<ClientPort>, mut jobs: Receiver<Job>)
         }
         "terminated"
     };
-    let network = || port.network.join(port.number);
+    let network = || port.network.join(port.machine_id);
     let lifecycle = life::live(config, network, signal, |running| {
         Box::pin(port.clone().serve(running))
     });

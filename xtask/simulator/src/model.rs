@@ -52,13 +52,13 @@ impl<T: Copy + Default> Timeline<T> {
     }
 
     /// The values that a linearizable read during this period may observe.
-    pub fn during(&self, time: Range<Duration>) -> Vec<T> {
-        let before = self.0.iter().rfind(|(at, _)| *at < time.start);
+    pub fn values_during(&self, period: Range<Duration>) -> Vec<T> {
+        let before = self.0.iter().rfind(|(at, _)| *at < period.start);
         let before = before.map_or_else(T::default, |(_, value)| *value);
-        let within = self.0.iter().filter(|(at, _)| time.contains(at));
+        let changes = self.0.iter().filter(|(at, _)| period.contains(at));
         [before]
             .into_iter()
-            .chain(within.map(|(_, value)| *value))
+            .chain(changes.map(|(_, value)| *value))
             .collect()
     }
 }
@@ -113,7 +113,7 @@ impl Model {
         self.revision_times[revision as usize - 2]
     }
 
-    /// The highest compaction that any member had applied at a time.
+    /// The highest compaction revision that any member had applied at the given time.
     pub fn compact_revision_at(&self, at: Duration) -> i64 {
         let last = self
             .compactions
@@ -242,10 +242,10 @@ impl Model {
     fn revoke(&mut self, id: i64, at: Duration, may_write: bool) {
         let mut keys = self.keys.current_range(b"", b"\0");
         keys.retain(|kv| kv.lease == id);
-        if let Some(lease) = self.find_live_lease(id)
+        if let Some(index) = self.find_live_lease(id)
             && (may_write || keys.is_empty())
         {
-            self.leases[lease].revoked_at = Some(at);
+            self.leases[index].revoked_at = Some(at);
             for kv in keys {
                 self.keys.delete(&kv.key, b"");
             }

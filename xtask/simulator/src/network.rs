@@ -73,7 +73,7 @@ pub struct Link {
     /// Like `refuses_connections`, but existing connections that were opened in this direction are also reset.
     pub resets_connections: bool,
     /// Maximum latency of a packet.
-    pub delay: Duration,
+    pub max_latency: Duration,
     /// Fraction of packets that are lost.
     pub loss: f64,
     /// Its bandwidth in bytes per second, which all connections share.
@@ -84,7 +84,7 @@ impl Link {
     /// Returns the latency of the next packet.
     fn sample_latency(&self) -> Duration {
         let losses = (0..LOSSES_MAX).take_while(|_| rand::random_bool(self.loss));
-        self.delay.mul_f64(rand::random()) + RETRANSMIT_TIMEOUT * ((1 << losses.count()) - 1)
+        self.max_latency.mul_f64(rand::random()) + RETRANSMIT_TIMEOUT * ((1 << losses.count()) - 1)
     }
 }
 
@@ -99,21 +99,21 @@ struct Pipe {
     bytes: usize,
     /// Nothing more will be written.
     is_finished: bool,
-    reader: Waiters,
-    writer: Waiters,
+    read_waiters: Waiters,
+    write_waiters: Waiters,
 }
 
 impl Pipe {
     fn finish(&mut self) {
         self.is_finished = true;
-        self.reader.wake();
+        self.read_waiters.wake();
     }
 }
 
 impl Drop for Pipe {
     fn drop(&mut self) {
-        self.reader.wake();
-        self.writer.wake();
+        self.read_waiters.wake();
+        self.write_waiters.wake();
     }
 }
 
@@ -134,8 +134,8 @@ impl Network {
         let (sender, connections) = channel();
         let previous = self.0.lock().listeners.insert((member, port_kind), sender);
         previous.iter().for_each(Sender::close);
-        let (accepted, receiver) = mpsc::channel(BACKLOG_MAX);
-        tokio::spawn(accept(connections, accepted));
+        let (accepted_tx, receiver) = mpsc::channel(BACKLOG_MAX);
+        tokio::spawn(accept(connections, accepted_tx));
         receiver
     }
 
@@ -177,7 +177,7 @@ impl Network {
         }
         let pipes = state.pipes.values_mut();
         for pipe in pipes.filter(|pipe| pipe.link == (from, to)) {
-            pipe.reader.wake();
+            pipe.read_waiters.wake();
         }
     }
 }
@@ -194,8 +194,8 @@ impl State {
             chunks: VecDeque::new(),
             bytes: 0,
             is_finished: false,
-            reader: Waiters::default(),
-            writer: Waiters::default(),
+            read_waiters: Waiters::default(),
+            write_waiters: Waiters::default(),
         };
         self.last_pipe_id += 1;
         self.pipes.insert(self.last_pipe_id, pipe);
@@ -204,10 +204,10 @@ impl State {
 }
 
 /// Forwards new connections to the member.
-async fn accept(mut connections: Receiver<Endpoint>, accepted: mpsc::Sender<Accepted>) {
+async fn accept(mut connections: Receiver<Endpoint>, accepted_tx: mpsc::Sender<Accepted>) {
     while let Some(connection) = connections.receive().await {
         let from = SocketAddr::from(([10, 0, 0, connection.peer as u8 + 1], 40_000));
-        if accepted
+        if accepted_tx
             .send(Accepted::ready(connection, from))
             .await
             .is_err()
@@ -248,18 +248,18 @@ impl Connector for MemberConnector {
         Box::pin(poll_fn(|cx| {
             let MemberConnector { network, member } = self;
             let mut state = network.0.lock();
-            let refused = io::Error::from(io::ErrorKind::ConnectionRefused);
+            let refused_error = io::Error::from(io::ErrorKind::ConnectionRefused);
             let is_target = |(peer, port_kind): &(usize, PortKind)| {
                 let port = to.authority().strip_prefix(&address_prefix(*peer));
                 port.is_some_and(|port| (port == CLIENT_PORT) == (*port_kind == PortKind::Clients))
             };
             let Some((peer, port_kind)) = state.listeners.keys().copied().find(is_target) else {
-                return Poll::Ready(Err(refused));
+                return Poll::Ready(Err(refused_error));
             };
             if state.link(*member, peer).refuses_connections
                 || state.link(*member, peer).resets_connections
             {
-                return Poll::Ready(Err(refused));
+                return Poll::Ready(Err(refused_error));
             } else if state.link(*member, peer).is_closed || state.link(peer, *member).is_closed {
                 state.connecting.add(cx.waker());
                 return Poll::Pending;
@@ -306,15 +306,15 @@ impl AsyncRead for Endpoint {
         };
         let is_closed = links.get(&pipe.link).is_some_and(|link| link.is_closed);
         if is_closed || (pipe.chunks.is_empty() && !pipe.is_finished) {
-            pipe.reader.add(cx.waker());
+            pipe.read_waiters.add(cx.waker());
             return Poll::Pending;
         }
         let Some((arrival, chunk)) = pipe.chunks.front_mut() else {
             return Poll::Ready(Ok(()));
         };
         if system::now() < *arrival {
-            pipe.reader.add(cx.waker());
-            pipe.reader.wake_at(*arrival);
+            pipe.read_waiters.add(cx.waker());
+            pipe.read_waiters.wake_at(*arrival);
             return Poll::Pending;
         }
         let count = chunk.len().min(buffer.remaining());
@@ -324,7 +324,7 @@ impl AsyncRead for Endpoint {
             pipe.chunks.pop_front();
         }
         pipe.bytes -= count;
-        pipe.writer.wake();
+        pipe.write_waiters.wake();
         Poll::Ready(Ok(()))
     }
 }
@@ -349,7 +349,7 @@ impl AsyncWrite for Endpoint {
         if bytes.is_empty() {
             return Poll::Ready(Ok(0));
         } else if count == 0 {
-            pipe.writer.add(cx.waker());
+            pipe.write_waiters.add(cx.waker());
             return Poll::Pending;
         }
         system::record_output(&bytes[..count]);
@@ -361,11 +361,11 @@ impl AsyncWrite for Endpoint {
         });
         let arrival = *sent_at + link.sample_latency();
         // Bytes stay in order.
-        let last = pipe.chunks.back().map(|(arrival, _)| *arrival);
-        let arrival = arrival.max(last.unwrap_or_default());
+        let last_arrival = pipe.chunks.back().map(|(arrival, _)| *arrival);
+        let arrival = arrival.max(last_arrival.unwrap_or_default());
         pipe.chunks.push_back((arrival, bytes[..count].to_vec()));
         pipe.bytes += count;
-        pipe.reader.wake_at(arrival);
+        pipe.read_waiters.wake_at(arrival);
         Poll::Ready(Ok(count))
     }
 

@@ -63,7 +63,7 @@ impl Operator {
     }
 
     /// Injects a fault, and clears it after `duration`.
-    pub async fn run_strike(&self, planned_fault: Strike, duration: Duration) {
+    pub async fn run_planned_fault(&self, planned_fault: Strike, duration: Duration) {
         let cluster = &self.cluster;
         let fault = planned_fault.fault;
         let client = &mut Client::new(cluster.clone(), rand::random());
@@ -107,24 +107,26 @@ impl Operator {
     }
 
     /// Chooses the members that a fault affects.
-    fn choose_targets(&self, strike: &Strike, cue_member: Option<usize>) -> InjectedFault {
+    fn choose_targets(&self, planned_fault: &Strike, cue_member: Option<usize>) -> InjectedFault {
         let cluster = &self.cluster;
         let mut members = cluster.machine_ids();
         let origin = cue_member.unwrap_or_else(|| cluster.leader());
-        let origin = members.iter().position(|number| *number == origin);
-        let first = (origin.unwrap_or_default() + strike.first) % members.len();
+        let origin = members.iter().position(|machine| *machine == origin);
+        let first = (origin.unwrap_or_default() + planned_fault.first) % members.len();
         members.rotate_left(first);
-        members.truncate(match strike.fault {
-            Fault::Split | Fault::Reject(Connections::Among) => strike.members.max(2),
+        members.truncate(match planned_fault.fault {
+            Fault::Split | Fault::Reject(Connections::Among) => planned_fault.members.max(2),
             fault if fault.loses_data() && !cluster.settings.mistakes => 1,
-            _ => strike.members.max(1),
+            _ => planned_fault.members.max(1),
         });
         let has_two_disks = cluster.journal.lock().history.settings.log_disk;
         InjectedFault {
-            fault: strike.fault,
+            fault: planned_fault.fault,
             members,
-            disk: strike.disk.filter(|_| {
-                has_two_disks && (strike.fault.affects_disk() || strike.fault == Fault::LateVolume)
+            disk: planned_fault.disk.filter(|_| {
+                has_two_disks
+                    && (planned_fault.fault.affects_disk()
+                        || planned_fault.fault == Fault::LateVolume)
             }),
         }
     }
@@ -136,7 +138,10 @@ impl Operator {
             members,
             disk,
         } = injected;
-        let names: Vec<_> = members.iter().map(|number| format!("n{number}")).collect();
+        let names: Vec<_> = members
+            .iter()
+            .map(|machine| format!("n{machine}"))
+            .collect();
         let disk = disk.map(|disk| format!(" ({disk:?})")).unwrap_or_default();
         let journal = &self.cluster.journal;
         journal.record_event(format!("{}: {fault:?}{disk}{suffix}", names.join(" ")));
@@ -198,10 +203,13 @@ impl Operator {
                 self.remove(client, member).await;
             }
             if fault != Fault::Remove && size() < MEMBERS_MAX {
-                let learner_time = (fault != Fault::Add).then_some(duration);
+                let learner_period = (fault != Fault::Add).then_some(duration);
                 match self.cluster.settings.replica {
-                    true => self.add_replica(client, *next_machine, learner_time).await,
-                    false => self.add(client, *next_machine, learner_time).await,
+                    true => {
+                        self.add_replica(client, *next_machine, learner_period)
+                            .await
+                    }
+                    false => self.add(client, *next_machine, learner_period).await,
                 }
                 *next_machine += 1;
             }
@@ -210,8 +218,8 @@ impl Operator {
     }
 
     /// Waits for a fault's cue and for the delay after it. Returns the member that logged the cue.
-    async fn wait_for_cue(&self, strike: &Strike) -> Option<usize> {
-        let (text, ms) = strike.cue.as_ref()?;
+    async fn wait_for_cue(&self, planned_fault: &Strike) -> Option<usize> {
+        let (text, ms) = planned_fault.cue.as_ref()?;
         let delay = Duration::from_millis(*ms);
         let member = timeout(
             CUE_TIMEOUT,
@@ -251,49 +259,56 @@ impl Operator {
     async fn add_replica(
         &self,
         client: &mut Client,
-        number: usize,
-        learner_time: Option<Duration>,
+        machine: usize,
+        learner_period: Option<Duration>,
     ) {
-        replicas::retry_until_ok(client, Request::AddLearner(replica_id(number), url(number)))
-            .await;
-        self.cluster
-            .add(number, [self.cluster.machine_ids(), vec![number]].concat());
-        self.record_membership_change(format!("n{number} is added as a learner"));
-        sleep(learner_time.unwrap_or_default()).await;
-        replicas::retry_until_ok(client, Request::Promote(replica_id(number))).await;
-        self.record_membership_change(format!("n{number} is promoted"));
+        replicas::retry_until_ok(
+            client,
+            Request::AddLearner(replica_id(machine), url(machine)),
+        )
+        .await;
+        self.cluster.add(
+            machine,
+            [self.cluster.machine_ids(), vec![machine]].concat(),
+        );
+        self.record_membership_change(format!("n{machine} is added as a learner"));
+        sleep(learner_period.unwrap_or_default()).await;
+        replicas::retry_until_ok(client, Request::Promote(replica_id(machine))).await;
+        self.record_membership_change(format!("n{machine} is promoted"));
     }
 
-    /// Adds a member. If `learner_time` is set, it stays a learner for that long.
-    async fn add(&self, client: &mut Client, number: usize, learner_time: Option<Duration>) {
+    /// Adds a member. If `learner_period` is set, it stays a learner for that long.
+    async fn add(&self, client: &mut Client, machine: usize, learner_period: Option<Duration>) {
         let request = MemberAddRequest {
-            peer_urls: vec![url(number)],
-            is_learner: learner_time.is_some(),
+            peer_urls: vec![url(machine)],
+            is_learner: learner_period.is_some(),
         };
-        let initial_members = [self.cluster.machine_ids(), vec![number]].concat();
+        let initial_members = [self.cluster.machine_ids(), vec![machine]].concat();
         let id = loop {
             // A request that got no response may still have succeeded, so the member list decides.
             let response = client.call(request.clone()).await;
-            let found = find_member(client, number).await;
+            let listed_member = find_member(client, machine).await;
             // If it did, the cluster may need the new voter before it can respond again.
-            if found.is_some() || response.is_err_and(|error| may_have_been_proposed(&error)) {
-                self.cluster.add(number, initial_members.clone());
+            if listed_member.is_some()
+                || response.is_err_and(|error| may_have_been_proposed(&error))
+            {
+                self.cluster.add(machine, initial_members.clone());
             }
-            match found {
+            match listed_member {
                 Some(member) => break member.id,
                 None => sleep(RETRY_DELAY).await,
             }
         };
-        let role = learner_time.map_or("voter", |_| "learner");
-        self.record_membership_change(format!("n{number} is added as a {role}"));
+        let role = learner_period.map_or("voter", |_| "learner");
+        self.record_membership_change(format!("n{machine} is added as a {role}"));
         while !self
             .cluster
-            .member(number)
+            .member(machine)
             .is_some_and(|member| member.is_ready())
         {
             sleep(RETRY_DELAY).await;
         }
-        if let Some(learner_duration) = learner_time {
+        if let Some(learner_duration) = learner_period {
             sleep(learner_duration).await;
             while !is_done(
                 client.call(MemberPromoteRequest { id }).await,
@@ -301,21 +316,21 @@ impl Operator {
             ) {
                 sleep(RETRY_DELAY).await;
             }
-            self.record_membership_change(format!("n{number} is promoted"));
+            self.record_membership_change(format!("n{machine} is promoted"));
         }
     }
 
-    async fn update_peer_url(&self, client: &mut Client, number: usize) {
+    async fn update_peer_url(&self, client: &mut Client, machine: usize) {
         if self.cluster.settings.replica {
             replicas::retry_until_ok(
                 client,
-                Request::SetUrl(replica_id(number), second_url(number)),
+                Request::SetUrl(replica_id(machine), second_url(machine)),
             )
             .await;
         } else {
             let request = MemberUpdateRequest {
-                id: member_id(client, number).await,
-                peer_urls: vec![second_url(number)],
+                id: member_id(client, machine).await,
+                peer_urls: vec![second_url(machine)],
             };
             while !is_done(
                 client.call(request.clone()).await,
@@ -324,16 +339,16 @@ impl Operator {
                 sleep(RETRY_DELAY).await;
             }
         }
-        self.cluster.use_second_url(number);
-        self.record_membership_change(format!("n{number} has another URL"));
+        self.cluster.use_second_url(machine);
+        self.record_membership_change(format!("n{machine} has another URL"));
     }
 
-    async fn remove(&self, client: &mut Client, number: usize) {
-        let id = member_id(client, number).await;
-        self.cluster.expect_removal(number);
+    async fn remove(&self, client: &mut Client, machine: usize) {
+        let id = member_id(client, machine).await;
+        self.cluster.expect_removal(machine);
         self.cluster
             .journal
-            .record_event(format!("the operator asks to remove n{number}"));
+            .record_event(format!("the operator asks to remove n{machine}"));
         if self.cluster.settings.replica {
             replicas::retry_until_ok(client, Request::Remove(id)).await;
         } else {
@@ -344,9 +359,9 @@ impl Operator {
                 sleep(RETRY_DELAY).await;
             }
         }
-        self.record_membership_change(format!("n{number} is removed"));
+        self.record_membership_change(format!("n{machine} is removed"));
         sleep(RETRY_DELAY).await;
-        self.cluster.remove(number);
+        self.cluster.remove(machine);
     }
 
     fn record_membership_change(&self, text: String) {
@@ -356,20 +371,20 @@ impl Operator {
 }
 
 /// Looks up the member on a machine in the member list of the member that the client is connected to.
-async fn find_member(client: &mut Client, number: usize) -> Option<Member> {
+async fn find_member(client: &mut Client, machine: usize) -> Option<Member> {
     let list = client.call(MemberListRequest::default()).await.ok()?;
-    let is_machine_url = |url: &String| url.contains(&address_prefix(number));
+    let is_machine_url = |url: &String| url.contains(&address_prefix(machine));
     list.members
         .into_iter()
         .find(|member| member.peer_urls.iter().any(is_machine_url))
 }
 
-async fn member_id(client: &mut Client, number: usize) -> u64 {
+async fn member_id(client: &mut Client, machine: usize) -> u64 {
     if client.cluster.settings.replica {
-        return replica_id(number);
+        return replica_id(machine);
     }
     loop {
-        match find_member(client, number).await {
+        match find_member(client, machine).await {
             Some(member) => return member.id,
             None => sleep(RETRY_DELAY).await,
         }

@@ -250,11 +250,11 @@ impl Listing {
 }
 
 pub fn machine_set(machines: &[usize]) -> u8 {
-    machines.iter().fold(0, |set, number| set | 1 << number)
+    machines.iter().fold(0, |set, machine| set | 1 << machine)
 }
 
 pub fn machines_in(set: u8) -> impl Iterator<Item = usize> {
-    (0..MEMBERS_MAX).filter(move |number| set >> number & 1 == 1)
+    (0..MEMBERS_MAX).filter(move |machine| set >> machine & 1 == 1)
 }
 
 /// The part of a member's files that a fault corrupts.

@@ -91,7 +91,7 @@ pub fn find_all(seeds: Range<u64>) -> Result<()> {
         binary: binary.clone(),
         bug: bug.map(Into::into),
     };
-    let mut missed = Vec::new();
+    let mut missed_bugs = Vec::new();
     let (recovery_bugs, other_bugs): (Vec<_>, Vec<_>) = bug_names(&patches)
         .into_iter()
         .partition(|name| name.starts_with("recovery-"));
@@ -106,13 +106,13 @@ pub fn find_all(seeds: Range<u64>) -> Result<()> {
     }
     for name in other_bugs {
         let run = |plan: &Plan| {
-            let verdict = runner(Some(name)).run(plan)?;
-            match verdict.failure.is_some() && runner(None).run(plan)?.failure.is_some() {
+            let run_result = runner(Some(name)).run(plan)?;
+            match run_result.failure.is_some() && runner(None).run(plan)?.failure.is_some() {
                 true => bail!(
                     "seed {} also fails without a planted bug",
                     plan.settings.seed
                 ),
-                false => Ok(verdict),
+                false => Ok(run_result),
             }
         };
         let plan_for_seed = match name.split('-').next() {
@@ -126,30 +126,30 @@ pub fn find_all(seeds: Range<u64>) -> Result<()> {
         let mut seeds_tried = 0;
         ordered_seeds
             .sort_by_cached_key(|seed| !likely_themes(name).contains(&Plan::theme_name(*seed)));
-        let found = run_all(
+        let first_failure = run_all(
             ordered_seeds.into_iter().map(plan_for_seed),
             run,
-            |plan, verdict| {
+            |plan, run_result| {
                 let seed = plan.settings.seed;
                 seeds_tried += 1;
                 if seeds_tried % 20 == 0 {
                     println!("{name:<28} not found in {seeds_tried} seeds yet");
                 }
-                verdict
+                run_result
                     .failure
                     .map_or(ControlFlow::Continue(()), |failure| {
                         ControlFlow::Break((seed, failure.rule))
                     })
             },
         )?;
-        match found {
+        match first_failure {
             Some((seed, rule)) => println!("{name:<28} seed {seed:<4} {rule}"),
-            None => missed.push(name),
+            None => missed_bugs.push(name),
         }
     }
-    match missed.is_empty() {
+    match missed_bugs.is_empty() {
         true => Ok(()),
-        false => bail!("the seeds {seeds:?} do not find {}", missed.join(", ")),
+        false => bail!("the seeds {seeds:?} do not find {}", missed_bugs.join(", ")),
     }
 }
 

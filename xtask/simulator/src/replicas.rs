@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::{
     client::{Client, MAX_BURST_DELAY},
     cluster::Cluster,
-    history::{InjectedFault, LedgerCall, NO_CONNECTION},
+    history::{InjectedFault, LedgerRpc, NO_CONNECTION},
     ledger::{Failure, Request, Response},
     plan::{Fault, Task, Work},
     system,
@@ -57,7 +57,7 @@ pub async fn run_client(cluster: Arc<Cluster>, workload: Work, duration: Duratio
             let request = match client.rng.random_range(0..10) {
                 0 => Request::ReadLocal,
                 1..4 => Request::Read,
-                kind => append(client.rng.random_range(0..=bytes), kind > 6),
+                kind => append_request(client.rng.random_range(0..=bytes), kind > 6),
             };
             if send_and_record(client, request).await.is_ok() {
                 break;
@@ -75,7 +75,7 @@ async fn burst(client: &mut Client, duration: Duration) {
         let request = if client.rng.random_ratio(1, 3) {
             Request::Read
         } else {
-            append(0, false)
+            append_request(0, false)
         };
         drop(send_and_record(client, request).await);
         client.sleep_up_to(MAX_BURST_DELAY).await;
@@ -88,7 +88,7 @@ pub async fn check_members_serve(cluster: &Arc<Cluster>, request_timeout: Durati
     client.timeout = request_timeout;
     client.is_flaky = false;
     for member in cluster.machine_ids() {
-        for request in [append(0, false), Request::List] {
+        for request in [append_request(0, false), Request::List] {
             client.member = member;
             if let Err(failure) = send_and_record(client, request).await {
                 let evidence = format!("n{member} answers: {}", failure.cause);
@@ -109,7 +109,10 @@ pub async fn recover(cluster: &Arc<Cluster>, request_timeout: Duration) {
     client.is_flaky = false;
     client.switch_to_random_member();
     let survivor = client.member;
-    if send_and_record(client, append(0, false)).await.is_err() {
+    if send_and_record(client, append_request(0, false))
+        .await
+        .is_err()
+    {
         return;
     }
     // Terms restart, so only the responses count from here on.
@@ -135,7 +138,7 @@ pub async fn recover(cluster: &Arc<Cluster>, request_timeout: Duration) {
     let mut journal = cluster.journal.lock();
     journal.count("recoveries");
     let after = mem::replace(&mut journal.history, before);
-    journal.history.ledger_calls.extend(after.ledger_calls);
+    journal.history.ledger_rpcs.extend(after.ledger_rpcs);
     journal.history.violations.extend(after.violations);
     journal
         .history
@@ -176,7 +179,7 @@ pub async fn send_request(client: &mut Client, request: Request) -> Response {
         .unwrap_or_else(|| failure("no answer", true))
 }
 
-fn append(bytes: usize, has_token: bool) -> Request {
+fn append_request(bytes: usize, has_token: bool) -> Request {
     // No two reads of the clock are equal.
     let number = system::now().as_nanos() as u64;
     Request::Append {
@@ -203,7 +206,7 @@ async fn send_and_record(client: &mut Client, request: Request) -> Response {
         fail_over(client).await;
         response = send_request(client, request.clone()).await;
     }
-    let call = LedgerCall {
+    let ledger_call = LedgerRpc {
         member: client.member,
         time: sent_at..system::now(),
         request,
@@ -214,8 +217,8 @@ async fn send_and_record(client: &mut Client, request: Request) -> Response {
         .journal
         .lock()
         .history
-        .ledger_calls
-        .push(call);
+        .ledger_rpcs
+        .push(ledger_call);
     match response.is_ok() {
         true => client.cluster.journal.lock().count("answered requests"),
         false => fail_over(client).await,

@@ -39,13 +39,13 @@ pub async fn read_restored(file: &[u8], request: RangeRequest) -> Result<RangeRe
     .concat();
     let (member, mut exit_rx) =
         Member::start(0, flags, Clock::default(), drive, Network::default());
-    let reading = async {
+    let read_or_exit = async {
         tokio::select! {
             Some(exit) = exit_rx.receive() => Err(format!("the restored member {exit}")),
             response = read(&member, request) => response,
         }
     };
-    let response = timeout(RECOVERY_TIMEOUT, reading).await;
+    let response = timeout(RECOVERY_TIMEOUT, read_or_exit).await;
     member.process.kill();
     response.map_err(|_| "the restored member does not answer")?
 }
@@ -53,8 +53,8 @@ pub async fn read_restored(file: &[u8], request: RangeRequest) -> Result<RangeRe
 /// Runs `etcdutl snapshot restore` on empty disks.
 pub async fn restore(file: &[u8], flags: &str) -> Result<Disks, String> {
     let disks = empty_disks();
-    let saved = disks[Volume::Data as usize].set_content(Path::new("/backup"), file);
-    saved.map_err(|error| error.to_string())?;
+    let save_result = disks[Volume::Data as usize].set_content(Path::new("/backup"), file);
+    save_result.map_err(|error| error.to_string())?;
     let command = format!("etcdutl snapshot restore /backup --data-dir=/data {flags}");
     let args: Vec<_> = command.split(' ').map(OsString::from).collect();
     let (status_tx, mut status_rx) = channel();

@@ -51,10 +51,11 @@ pub fn run(plan: Plan, print_steps: bool, print_log: bool) -> Result<RunResult> 
     if print_log {
         state.lines.iter().for_each(|line| println!("{line}"));
     }
-    let watched = Some(checked_seconds(&state.history))
+    let service_seconds = Some(checked_seconds(&state.history))
         .filter(|seconds| *seconds > 0 && !state.history.settings.members_file);
-    let watched = watched.map(|seconds| ("seconds of service beside a fault".into(), seconds));
-    state.counts.extend(watched);
+    let service_count =
+        service_seconds.map(|seconds| ("seconds of service beside a fault".into(), seconds));
+    state.counts.extend(service_count);
     let failure = check(&state.history).err();
     let failure = failure.map(|violation| report::describe_failure(violation, &state.lines));
     Ok(RunResult {
@@ -98,11 +99,15 @@ async fn execute_plan(plan: Plan, journal: Journal) {
             let run_step = async {
                 sleep(step.start()).await;
                 match step.what.clone() {
-                    What::Fault(strike) => operator.run_strike(strike, step.duration()).await,
-                    What::Client(client) if cluster.settings.replica => {
-                        replicas::run_client(cluster, client, step.duration()).await
+                    What::Fault(planned_fault) => {
+                        operator
+                            .run_planned_fault(planned_fault, step.duration())
+                            .await
                     }
-                    What::Client(client) => run_client(cluster, client, step.duration()).await,
+                    What::Client(workload) if cluster.settings.replica => {
+                        replicas::run_client(cluster, workload, step.duration()).await
+                    }
+                    What::Client(workload) => run_client(cluster, workload, step.duration()).await,
                 }
             };
             if timeout(deadline, run_step).await.is_err() {

@@ -68,7 +68,7 @@ impl Runner {
         let output = output.with_context(|| format!("cannot run {}", self.binary.display()))?;
         let stdout = String::from_utf8_lossy(&output.stdout);
         let (run_output, last_line) = stdout.trim_end().rsplit_once('\n').unwrap_or(("", &stdout));
-        let verdict = serde_json::from_str(last_line).unwrap_or_else(|_| {
+        let run_result = serde_json::from_str(last_line).unwrap_or_else(|_| {
             let rule = match output.status.signal() {
                 Some(libc::SIGPROF) => "liveness: a thread never waits".into(),
                 Some(libc::SIGALRM) => {
@@ -82,14 +82,14 @@ impl Runner {
                 ..RunResult::default()
             }
         });
-        Ok((verdict, run_output.into()))
+        Ok((run_result, run_output.into()))
     }
 
     /// Runs a plan twice. If the runs differ, the error shows the first step that differs.
     pub fn run_twice(&self, plan: &Plan) -> Result<RunResult> {
-        let verdict = self.run(plan)?;
-        if self.run(plan)? == verdict {
-            return Ok(verdict);
+        let run_result = self.run(plan)?;
+        if self.run(plan)? == run_result {
+            return Ok(run_result);
         }
         let first = self.run_with_output(plan, "steps")?.1;
         let second = self.run_with_output(plan, "steps")?.1;
@@ -130,9 +130,9 @@ pub fn run_all<T>(
             });
         }
         drop(sender);
-        for (verdict, plan) in results {
-            if let ControlFlow::Break(found) = on_result(plan, verdict?) {
-                return Ok(Some(found));
+        for (run_result, plan) in results {
+            if let ControlFlow::Break(value) = on_result(plan, run_result?) {
+                return Ok(Some(value));
             }
         }
         Ok(None)

@@ -280,11 +280,11 @@ impl Scheduler {
 
     /// Wakes up to `count` threads that are waiting for this event. Returns the number of woken threads.
     pub fn wake(&mut self, event: Event, count: usize) -> usize {
-        let waiting = self.waiting_for(event).count();
-        let woken = waiting.min(count);
-        for remaining in (waiting - woken + 1..=waiting).rev() {
+        let waiter_count = self.waiters_for(event).count();
+        let woken = waiter_count.min(count);
+        for remaining in (waiter_count - woken + 1..=waiter_count).rev() {
             let index = self.rng.random_range(0..remaining);
-            let thread = self.waiting_for(event).nth(index);
+            let thread = self.waiters_for(event).nth(index);
             self.set_state(thread.expect("so many threads wait"), State::WOKEN);
         }
         self.record(Step::Wake { event, woken });
@@ -293,8 +293,8 @@ impl Scheduler {
 
     /// Ensures that the thread that is waiting for this event wakes no later than `time`.
     pub fn wake_no_later_than(&mut self, event: Event, time: Duration) {
-        let waiting = self.waiting_for(event).next();
-        if let Some(thread) = waiting
+        let waiter = self.waiters_for(event).next();
+        if let Some(thread) = waiter
             && let State::Sleeping { event, deadline } = self.threads[thread].state
             && deadline.is_none_or(|deadline| time < deadline)
         {
@@ -392,9 +392,9 @@ impl Scheduler {
         }
     }
 
-    fn waiting_for(&self, event: Event) -> impl Iterator<Item = ThreadId> {
-        let waiting = self.events.range((event, 0)..(event, ThreadId::MAX));
-        waiting.map(|(_, thread)| *thread)
+    fn waiters_for(&self, event: Event) -> impl Iterator<Item = ThreadId> {
+        let waiters = self.events.range((event, 0)..(event, ThreadId::MAX));
+        waiters.map(|(_, thread)| *thread)
     }
 }
 

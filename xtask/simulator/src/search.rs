@@ -52,11 +52,11 @@ impl Search {
         let mut first_failure = None;
         let mut simulated_time = Duration::ZERO;
         let mut totals = BTreeMap::new();
-        run_all::<()>(plans, run, |plan, verdict| {
+        run_all::<()>(plans, run, |plan, run_result| {
             let seed = plan.settings.seed;
-            let summary = verdict.summary;
-            let counts = verdict.counts;
-            match verdict.failure {
+            let summary = run_result.summary;
+            let counts = run_result.counts;
+            match run_result.failure {
                 None => println!("seed {seed}: {summary}; {}", format_counts(&counts)),
                 Some(failure) => {
                     let first_line = failure.page.lines().next().unwrap_or_default().trim();
@@ -100,7 +100,7 @@ impl Search {
                 run_all(
                     plans,
                     |plan| runner.run(plan),
-                    |plan, verdict| match verdict.failure {
+                    |plan, run_result| match run_result.failure {
                         Some(new_failure) if new_failure.rule == failure.rule => {
                             eprint!(" {}", plan.steps.len());
                             failure = new_failure;

@@ -21,8 +21,10 @@ pub fn shrink<E>(
         }
         let seeds = (0..SEEDS_PER_CANDIDATE)
             .map(|offset| candidate.with_seed(plan.settings.seed.wrapping_add(offset)));
-        let found = find_failing(seeds.collect())?;
-        Ok(found.map(|found| *plan = found).is_some())
+        let failing_plan = find_failing(seeds.collect())?;
+        Ok(failing_plan
+            .map(|failing_plan| *plan = failing_plan)
+            .is_some())
     };
     // Remove half of the steps, then quarters, down to single steps. Start from the end, because later steps matter
     // least.
@@ -38,7 +40,7 @@ pub fn shrink<E>(
     for step in 0..plan.steps.len() {
         while attempt(&mut plan, &|plan| match &mut plan.steps[step].what {
             What::Client(work) => work.times = work.times.div_ceil(2),
-            What::Fault(strike) => strike.members = strike.members.div_ceil(2),
+            What::Fault(planned_fault) => planned_fault.members = planned_fault.members.div_ceil(2),
         })? {}
     }
     while attempt(&mut plan, &|plan| {
@@ -63,18 +65,23 @@ mod tests {
                 |predicate: fn(&What) -> bool| plan.steps.iter().any(|step| predicate(&step.what));
             plan.settings.seed.is_multiple_of(3)
                 && has_step(
-                    |what| matches!(what, What::Fault(strike) if strike.fault == Fault::Kill),
+                    |action| matches!(action, What::Fault(planned_fault) if planned_fault.fault == Fault::Kill),
                 )
-                && has_step(|what| matches!(what, What::Client(work) if work.client == Task::Watch))
+                && has_step(
+                    |action| matches!(action, What::Client(work) if work.client == Task::Watch),
+                )
         };
-        let failing = (1..).map(Plan::from_seed).find(fails).unwrap();
-        let shrunk = shrink(failing, |plans| Ok::<_, ()>(plans.into_iter().find(fails))).unwrap();
-        assert!(fails(&shrunk));
+        let failing_plan = (1..).map(Plan::from_seed).find(fails).unwrap();
+        let shrunk_plan = shrink(failing_plan, |plans| {
+            Ok::<_, ()>(plans.into_iter().find(fails))
+        })
+        .unwrap();
+        assert!(fails(&shrunk_plan));
         assert_eq!(
             (
-                shrunk.steps.len(),
-                shrunk.settings.members,
-                shrunk.settings.flags.len()
+                shrunk_plan.steps.len(),
+                shrunk_plan.settings.members,
+                shrunk_plan.settings.flags.len()
             ),
             (2, 1, 0)
         );

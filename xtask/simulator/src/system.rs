@@ -109,8 +109,10 @@ pub fn simulate<T: Send>(
     print_steps: bool,
     main: impl FnOnce() -> T + Send,
 ) -> (T, Summary) {
-    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-    let _guard = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+    static SIMULATION_LOCK: Mutex<()> = Mutex::new(());
+    let _guard = SIMULATION_LOCK
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
     *simulation() = Simulation::new(seed, print_steps);
     // Use a new thread, because thread-local values such as the keys of `HashMap` would carry over from the previous
     // simulation.
@@ -255,13 +257,15 @@ unsafe fn libc_function<F: Copy>(name: &CStr) -> F {
 unsafe fn real_syscall(number: c_long, [a, b, c, d, e, f]: [usize; 6]) -> c_long {
     type Syscall = unsafe extern "C" fn(c_long, ...) -> c_long;
     // Looked up once. A lock cannot guard it, because locks call this function.
-    static NEXT: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
-    if NEXT.load(Relaxed).is_null() {
+    static LIBC_SYSCALL: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
+    if LIBC_SYSCALL.load(Relaxed).is_null() {
         // SAFETY: the result is only stored.
-        NEXT.store(unsafe { libc_function(c"syscall") }, Relaxed);
+        LIBC_SYSCALL.store(unsafe { libc_function(c"syscall") }, Relaxed);
     }
     // SAFETY: `Syscall` is the type of this function, and the caller has chosen the arguments.
-    unsafe { mem::transmute::<*mut c_void, Syscall>(NEXT.load(Relaxed))(number, a, b, c, d, e, f) }
+    unsafe {
+        mem::transmute::<*mut c_void, Syscall>(LIBC_SYSCALL.load(Relaxed))(number, a, b, c, d, e, f)
+    }
 }
 
 /// Sets this thread's `errno`, and returns the value that libc functions return on failure.

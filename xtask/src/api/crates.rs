@@ -71,7 +71,7 @@ pub struct Crates<'a> {
     /// The paths that go through an item with `#[doc(hidden)]`, or that start at an internal crate.
     pub hidden_paths: HashSet<(String, Namespace)>,
     /// The names of the internal crates.
-    internal: HashSet<&'a str>,
+    internal_crates: HashSet<&'a str>,
 }
 
 impl<'a> Crates<'a> {
@@ -81,7 +81,7 @@ impl<'a> Crates<'a> {
             definitions: HashMap::new(),
             paths: BTreeMap::new(),
             hidden_paths: HashSet::new(),
-            internal: HashSet::new(),
+            internal_crates: HashSet::new(),
         };
         for krate in crate_docs {
             for item in items(krate) {
@@ -93,7 +93,9 @@ impl<'a> Crates<'a> {
         for krate in crate_docs {
             if let Some(root) = Item::local(krate, &krate["root"]) {
                 let is_internal = krate["internal"] == true;
-                crates.internal.extend(is_internal.then_some(root.name()));
+                crates
+                    .internal_crates
+                    .extend(is_internal.then_some(root.name()));
                 crates.add_path(root.name().into(), Target::Local(root), &[], is_internal);
             }
         }
@@ -103,7 +105,7 @@ impl<'a> Crates<'a> {
     /// Whether a path starts at an internal crate.
     pub fn is_internal(&self, path: &str) -> bool {
         let root = path.split_once("::").map_or(path, |(root, _)| root);
-        self.internal.contains(root)
+        self.internal_crates.contains(root)
     }
 
     /// Resolves an ID from a crate's rustdoc JSON.
@@ -118,7 +120,7 @@ impl<'a> Crates<'a> {
 
     /// The names of the types that appear in signatures but have no public path.
     pub fn unnameable_types(&self) -> HashSet<&'a str> {
-        let with_path: HashSet<_> = self
+        let items_with_path: HashSet<_> = self
             .paths
             .values()
             .filter_map(|target| match target {
@@ -126,8 +128,9 @@ impl<'a> Crates<'a> {
                 Target::External(_) => None,
             })
             .collect();
-        let all = self.crate_docs.iter().flat_map(items);
-        all.filter(|item| item.is_type() && !with_path.contains(&item.key()))
+        let all_items = self.crate_docs.iter().flat_map(items);
+        all_items
+            .filter(|item| item.is_type() && !items_with_path.contains(&item.key()))
             .map(Item::name)
             .collect()
     }
@@ -222,8 +225,9 @@ impl<'a> Crates<'a> {
 
 /// All items of a crate that a caller can reach.
 pub fn items(krate: &Value) -> impl Iterator<Item = Item<'_>> {
-    let all = krate["index"].as_object().into_iter().flatten();
-    all.map(move |(_, json)| Item { krate, json })
+    let all_items = krate["index"].as_object().into_iter().flatten();
+    all_items
+        .map(move |(_, json)| Item { krate, json })
         .filter(|item| item.json["crate_id"] == 0)
 }
 

@@ -36,7 +36,7 @@ pub fn collect_facts(crates: &Crates, old: &Crates) -> Facts {
     let mut collector = FactCollector {
         crates,
         names: HashMap::new(),
-        hidden: crates.hidden_items(),
+        hidden_items: crates.hidden_items(),
         facts: Facts::new(),
     };
     for (key @ (path, _), target) in paths {
@@ -87,7 +87,7 @@ struct FactCollector<'a> {
     crates: &'a Crates<'a>,
     /// The name of each item that has a public path.
     names: HashMap<*const Value, &'a str>,
-    hidden: HashSet<*const Value>,
+    hidden_items: HashSet<*const Value>,
     facts: Facts,
 }
 
@@ -105,7 +105,7 @@ impl<'a> FactCollector<'a> {
     }
 
     fn is_hidden(&self, item: Item) -> bool {
-        item.is_hidden() || self.hidden.contains(&item.key())
+        item.is_hidden() || self.hidden_items.contains(&item.key())
     }
 
     /// Whether a type or trait, or one of its generic arguments, is hidden.
@@ -144,8 +144,8 @@ impl<'a> FactCollector<'a> {
             (&inner["header"]["is_const"], "is const"),
             (&inner["is_dyn_compatible"], "works with dyn"),
         ];
-        let provided = guarantees.iter().filter(|(holds, _)| **holds == true);
-        facts.extend(provided.map(|(_, guarantee)| guarantee.to_string()));
+        let held_guarantees = guarantees.iter().filter(|(holds, _)| **holds == true);
+        facts.extend(held_guarantees.map(|(_, guarantee)| guarantee.to_string()));
 
         let ids = [
             fields,

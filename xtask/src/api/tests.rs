@@ -45,7 +45,10 @@ fn broken_facts(dir_name: &str, low: &str, top: &str) -> Vec<String> {
     // Other tests may run in other processes, so they do not share a directory.
     let before = BEFORE.get_or_init(|| rustdoc_json(&format!("{dir_name}-before"), "", OLD_SOURCE));
     let (old, new) = comparable_facts(before, &rustdoc_json(dir_name, low, top), true);
-    missing(&old, &new).into_iter().map(Into::into).collect()
+    missing_facts(&old, &new)
+        .into_iter()
+        .map(Into::into)
+        .collect()
 }
 
 /// Like `broken_facts`, after moving everything to `low` and applying `changes` there.
@@ -68,15 +71,15 @@ fn an_item_may_move_to_another_crate_if_its_old_paths_still_resolve() {
         broken_facts("move", &low, &format!("{top} pub use low::Line;")),
         [""; 0]
     );
-    let lost = broken_facts("move", &low, top);
-    assert!(lost.contains(&"top::Line struct".into()), "{lost:?}");
+    let broken = broken_facts("move", &low, top);
+    assert!(broken.contains(&"top::Line struct".into()), "{broken:?}");
 }
 
 #[test]
 fn a_path_must_resolve_to_the_same_item_as_before() {
-    let other = "pub use low::Line; pub mod shape { pub use low::shape::*; pub struct Line; }";
+    let top = "pub use low::Line; pub mod shape { pub use low::shape::*; pub struct Line; }";
     assert_eq!(
-        broken_facts("same", OLD_SOURCE, other),
+        broken_facts("same", OLD_SOURCE, top),
         ["top::shape::Line = top::Line"]
     );
 }
@@ -125,7 +128,7 @@ fn only_traits_that_callers_can_name_count() {
 
 #[test]
 fn additions_to_exhaustive_types_and_traits_are_breaking() {
-    let harmless = [
+    let compatible_changes = [
         ("Line(u8);", "Line { length: u8, pub width: u8 }"),
         ("fn draw(&self);", "fn draw(&self); fn clear(&self) {}"),
         ("pub fn origin", "pub const fn origin"),
@@ -133,8 +136,8 @@ fn additions_to_exhaustive_types_and_traits_are_breaking() {
         ("mod steps {", "pub type Byte = u8; pub mod steps {"),
         ("x: u8", "x: Byte"),
     ];
-    assert_eq!(facts_broken_by("additions", &harmless), [""; 0]);
-    let breaking = [
+    assert_eq!(facts_broken_by("additions", &compatible_changes), [""; 0]);
+    let breaking_changes = [
         ("x: u8", "x: u8, y: u8"),
         ("Left,", "Left, Top,"),
         ("fn draw(&self);", "fn draw(&self); fn clear(&self);"),
@@ -144,7 +147,7 @@ fn additions_to_exhaustive_types_and_traits_are_breaking() {
         "top::shape::Point consists of plain {x}",
         "top::shape::Side consists of {Left, Right}",
     ];
-    assert_eq!(facts_broken_by("additions", &breaking), expected);
+    assert_eq!(facts_broken_by("additions", &breaking_changes), expected);
 }
 
 #[test]
@@ -155,7 +158,7 @@ fn removing_a_feature_is_breaking() {
         .for_each(|json| json["features"] = ["tls"].into());
     let (old, new) = comparable_facts(&old, &new, false);
     assert!(
-        missing(&old, &new).contains(&r#"top feature "tls""#),
+        missing_facts(&old, &new).contains(&r#"top feature "tls""#),
         "{old:?}"
     );
 }
@@ -173,21 +176,27 @@ fn hidden_items_are_checked_only_against_the_first_release() {
     let old = rustdoc_json("hidden", "#![doc(hidden)] pub fn origin() {}", top);
     let new = rustdoc_json("hidden", "", documented_source);
     let (old_facts, new_facts) = comparable_facts(&old, &new, false);
-    assert_eq!(missing(&old_facts, &new_facts), ["top::Moved = top::Line"]);
+    assert_eq!(
+        missing_facts(&old_facts, &new_facts),
+        ["top::Moved = top::Line"]
+    );
 
     let (old_facts, new_facts) = comparable_facts(&old, &new, true);
-    let lost: Vec<_> = missing(&old_facts, &new_facts)
+    let broken_paths: Vec<_> = missing_facts(&old_facts, &new_facts)
         .into_iter()
         .map(subject)
         .collect();
     for path in "Line Line.width Line::end inner inner::Point inner::Point::new origin".split(' ') {
-        assert!(lost.contains(&&*format!("top::{path}")), "{path}: {lost:?}");
+        assert!(
+            broken_paths.contains(&&*format!("top::{path}")),
+            "{path}: {broken_paths:?}"
+        );
     }
 }
 
 #[test]
 fn an_internal_crate_counts_only_where_it_is_re_exported() {
-    let describe = |low: &str, top: &str| {
+    let rustdoc_with_internal_low = |low: &str, top: &str| {
         let mut crates = rustdoc_json("internal", low, top);
         for json in &mut crates {
             json["internal"] = (json["index"][json["root"].to_string()]["name"] == "low").into();
@@ -196,15 +205,18 @@ fn an_internal_crate_counts_only_where_it_is_re_exported() {
     };
     let broken_between = |old: &[Value], new: &[Value]| {
         let (old, new) = comparable_facts(old, new, false);
-        missing(&old, &new).join("\n")
+        missing_facts(&old, &new).join("\n")
     };
     let top = "pub use low as api;";
-    let released = describe("", &format!("pub mod api {{ {OLD_SOURCE} }}"));
-    assert_eq!(broken_between(&released, &describe(OLD_SOURCE, top)), "");
+    let released = rustdoc_with_internal_low("", &format!("pub mod api {{ {OLD_SOURCE} }}"));
+    assert_eq!(
+        broken_between(&released, &rustdoc_with_internal_low(OLD_SOURCE, top)),
+        ""
+    );
 
     let low = "pub struct Spare; pub struct Point { pub x: u8 }";
-    let old = describe(low, "pub use low::Point;");
-    let new = describe(
+    let old = rustdoc_with_internal_low(low, "pub use low::Point;");
+    let new = rustdoc_with_internal_low(
         "pub struct Dot { pub x: u16 }",
         "pub use low::Dot as Point;",
     );

@@ -7,6 +7,6 @@ pub(super) const PROMETHEUS: &str = "Go, strace, and apt to unpack Prometheus an
 pub(super) const KUBERNETES: &str =
     "Linux, Go, curl, and micromamba for conda-forge's kubernetes-server";
 
-pub(super) fn requirements_help(needs: &str, time: &str) -> String {
-    format!("Needs: {needs}.\nTakes (roughly, on two cores, after the build): {time}.")
+pub(super) fn requirements_help(requirements: &str, time: &str) -> String {
+    format!("Needs: {requirements}.\nTakes (roughly, on two cores, after the build): {time}.")
 }

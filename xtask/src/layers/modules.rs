@@ -164,7 +164,8 @@ impl Modules {
         while !self.0.contains_key(module) && !module.is_empty() {
             module = module.rsplit_once("::").map_or("", |(parent, _)| parent);
         }
-        let Some((found, Module { imports: names, .. })) = self.0.get_key_value(module) else {
+        let Some((module_path, Module { imports: names, .. })) = self.0.get_key_value(module)
+        else {
             return "";
         };
         let rest = path[module.len()..].trim_start_matches("::");
@@ -172,7 +173,7 @@ impl Modules {
         match names.get(name) {
             // The limit ends the search if two modules import the name from each other.
             Some(path) if depth < 10 => self.defining_module(&join(path, suffix), depth + 1),
-            _ => found,
+            _ => module_path,
         }
     }
 }
@@ -331,8 +332,8 @@ mod tests {
             _ => None,
         });
         let edges = modules.edges();
-        let found = edges.iter().map(|edge| (&*edge.from, &*edge.to));
-        assert!(found.eq([("b", "compat")]), "{edges:?}");
+        let module_pairs = edges.iter().map(|edge| (&*edge.from, &*edge.to));
+        assert!(module_pairs.eq([("b", "compat")]), "{edges:?}");
     }
 
     #[test]

@@ -87,14 +87,14 @@ impl Pool {
     /// Runs all jobs, continuing after failures.
     pub fn run(&mut self, jobs: Vec<Job>, concurrency: usize) -> Result<()> {
         let count = jobs.len();
-        let mut waiting = jobs.into_iter();
-        let mut running = Vec::new();
+        let mut queued_jobs = jobs.into_iter();
+        let mut running_jobs = Vec::new();
         let mut last_progress_at = Instant::now();
         loop {
-            for job in waiting.by_ref().take(concurrency - running.len()) {
-                running.push(self.start(job)?);
+            for job in queued_jobs.by_ref().take(concurrency - running_jobs.len()) {
+                running_jobs.push(self.start(job)?);
             }
-            let Some(RunningJob { name, started, .. }) = running.first() else {
+            let Some(RunningJob { name, started, .. }) = running_jobs.first() else {
                 return Ok(());
             };
             ensure!(
@@ -103,12 +103,12 @@ impl Pool {
             );
             if last_progress_at.elapsed() > PROGRESS_INTERVAL {
                 last_progress_at = Instant::now();
-                let done = count - waiting.len() - running.len();
+                let finished_count = count - queued_jobs.len() - running_jobs.len();
                 let seconds = started.elapsed().as_secs();
-                println!("{done:>4} of {count}; running for {seconds} s: {name}");
+                println!("{finished_count:>4} of {count}; running for {seconds} s: {name}");
             }
             thread::sleep(POLL_INTERVAL);
-            running.retain_mut(|job| !self.reap_if_finished(job));
+            running_jobs.retain_mut(|job| !self.reap_if_finished(job));
         }
     }
 
@@ -235,7 +235,7 @@ mod tests {
     fn child_processes_are_killed_with_their_test() {
         let (mut reader, writer) = io::pipe().unwrap();
         let Job { name, mut command } = script("sleep 3600 & echo; wait");
-        let running = RunningJob {
+        let running_job = RunningJob {
             process: Process::start(command.stdout(writer).process_group(0)).unwrap(),
             name,
             log: PathBuf::new(),
@@ -243,7 +243,7 @@ mod tests {
             has_passed: false,
         };
         reader.read_exact(&mut [0]).unwrap();
-        drop((running, command));
+        drop((running_job, command));
         // The pipe reaches EOF when `sleep` exits.
         assert_eq!(reader.read(&mut [0]).unwrap(), 0);
     }

@@ -64,9 +64,9 @@ pub fn bench(options: cli::Bench) -> Result<()> {
     let binaries = Binaries {
         // The paths must be absolute, because members run in a different working directory.
         server: options.server.map(path::absolute).transpose()?,
-        against: options.against.map(path::absolute).transpose()?,
+        baseline: options.against.map(path::absolute).transpose()?,
     };
-    let has_no_case_or_baseline = case.is_none() && binaries.against.is_none();
+    let has_no_case_or_baseline = case.is_none() && binaries.baseline.is_none();
     let has_no_options = has_no_case_or_baseline && binaries.server.is_none();
 
     let is_on_page =
@@ -77,7 +77,7 @@ pub fn bench(options: cli::Bench) -> Result<()> {
     let mut report = Report::new(match benchmark {
         Some(Benchmark::Backup) => Reference::WithoutBackup,
         Some(Benchmark::Tools) => Reference::EtcdTools,
-        _ if binaries.against.is_some() => Reference::OtherBuild,
+        _ if binaries.baseline.is_some() => Reference::OtherBuild,
         _ => Reference::Page(table.ok().filter(|_| is_on_page).unwrap_or_default()),
     });
     let case_filter = case.as_deref().unwrap_or_default();
@@ -93,7 +93,7 @@ pub fn bench(options: cli::Bench) -> Result<()> {
         Some(Benchmark::Store(options)) if case.is_none() => {
             store::bench(&options, &binaries, &mut report)
         }
-        Some(Benchmark::Large { keys }) if binaries.against.is_none() => {
+        Some(Benchmark::Large { keys }) if binaries.baseline.is_none() => {
             large::bench(keys, case_filter, &binaries, &mut report)
         }
         Some(Benchmark::Usage { keys }) => du::bench(keys, case_filter, &binaries, &mut report)

@@ -34,7 +34,7 @@ impl Authority {
         let certificates = Certificates {
             certificate: self.dir.join(format!("{name}.pem")),
             key: self.dir.join(format!("{name}-key.pem")),
-            authority: self.path(),
+            ca_cert: self.path(),
         };
         self.renew(&certificates)?;
         Ok(certificates)
@@ -85,7 +85,7 @@ impl Authority {
 pub struct Certificates {
     pub certificate: PathBuf,
     pub key: PathBuf,
-    pub authority: PathBuf,
+    pub ca_cert: PathBuf,
 }
 
 impl Certificates {
@@ -100,7 +100,7 @@ impl Certificates {
         TlsSettings {
             cert_file: Some(self.certificate.clone()),
             key_file: Some(self.key.clone()),
-            trusted_ca_file: Some(self.authority.clone()),
+            trusted_ca_file: Some(self.ca_cert.clone()),
             client_cert_auth: true,
             ..TlsSettings::default()
         }
@@ -108,7 +108,7 @@ impl Certificates {
 
     /// Returns flags with the given names for the certificate, the key and the CA certificate.
     pub fn as_flags(&self, names: [&str; 3]) -> [String; 3] {
-        let files = [&self.certificate, &self.key, &self.authority];
+        let files = [&self.certificate, &self.key, &self.ca_cert];
         [0, 1, 2].map(|i| format!("--{}={}", names[i], files[i].display()))
     }
 

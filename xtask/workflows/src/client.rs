@@ -75,7 +75,7 @@ pub fn with_token(endpoint: &str, token: &str) -> String {
 
 /// Creates a `node-client` client for all members, starting with the one at index `first`. The first URL may contain a
 /// token.
-pub fn product_client(endpoints: &[String], first: usize) -> Result<node_client::Client> {
+pub fn new_node_client(endpoints: &[String], first: usize) -> Result<node_client::Client> {
     let mut members = clients(endpoints)?;
     let token = members.first().and_then(|member| member.token.clone());
     members.rotate_left(first % endpoints.len());
@@ -114,12 +114,12 @@ impl Client {
         let endpoint = format!("{scheme}://{address}");
         let parsed = Endpoint::from_shared(endpoint.clone());
         let parsed = parsed.with_context(|| endpoint.to_owned())?;
-        let configured = parsed
+        let builder = parsed
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(timeout)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .tcp_nodelay(true);
-        let channel = configured.connect_lazy();
+        let channel = builder.connect_lazy();
         let client = Client {
             endpoint,
             channel,
@@ -153,11 +153,11 @@ impl Client {
     }
 
     /// Like [`Client::call`], but with a custom response decoder.
-    pub async fn call_with<R: Method, A: Send + Sync + 'static>(
+    pub async fn call_with<R: Method, Resp: Send + Sync + 'static>(
         &self,
         request: R,
-        codec: impl Codec<Encode = R, Decode = A>,
-    ) -> Result<A, RpcError> {
+        codec: impl Codec<Encode = R, Decode = Resp>,
+    ) -> Result<Resp, RpcError> {
         let rpc = async {
             let path = PathAndQuery::from_static(R::PATH);
             let response = self
@@ -179,11 +179,11 @@ impl Client {
     }
 
     /// Like [`Client::stream`], but with a custom response decoder.
-    pub async fn stream_with<R: Method, A: Send + Sync + 'static>(
+    pub async fn stream_with<R: Method, Resp: Send + Sync + 'static>(
         &self,
         requests: impl Stream<Item = R> + Send + 'static,
-        codec: impl Codec<Encode = R, Decode = A>,
-    ) -> Result<Streaming<A>, RpcError> {
+        codec: impl Codec<Encode = R, Decode = Resp>,
+    ) -> Result<Streaming<Resp>, RpcError> {
         let rpc = async {
             let path = PathAndQuery::from_static(R::PATH);
             let responses = self

@@ -57,7 +57,7 @@ pub fn clients(
         .context("cannot handle SIGINT")?;
     let server = workspace::build_server()?;
     if let Some(cli::ClientsPart::Faults(filter)) = part {
-        return faults::faults(
+        return faults::compare_under_faults(
             &server,
             &link_as_tool(&server, "etcdctl")?,
             &GoEtcd::obtain(REFERENCE_RELEASE)?,
@@ -74,10 +74,10 @@ pub fn clients(
         };
         formats::compare_formats(&server, &node_bin.etcdctl, etcd)?;
         files::compare_etcdutl(&server, &self::link_as_tool(&server, "etcdutl")?, etcd)?;
-        etcdctl::etcdctl(etcd, &server, etcd)?;
+        etcdctl::compare_clusters(etcd, &server, etcd)?;
         if !short {
-            etcdctl::etcdctl(&node_bin, &server, etcd)?;
-            faults::faults(&server, &node_bin.etcdctl, etcd, "plain ours", None)?;
+            etcdctl::compare_clusters(&node_bin, &server, etcd)?;
+            faults::compare_under_faults(&server, &node_bin.etcdctl, etcd, "plain ours", None)?;
         }
     }
     with_cluster(&server, |endpoints| {
@@ -86,14 +86,14 @@ pub fn clients(
                 run(Command::new(binary), endpoints)?;
             }
         }
-        gateway::curl(endpoints)
+        gateway::check_with_curl(endpoints)
     })?;
     if short {
         return Ok(());
     }
     for release in RELEASES {
         match (GoEtcd::obtain(release), &etcd) {
-            (Ok(client), Some(etcd)) => etcdctl::etcdctl(&client, &server, etcd)?,
+            (Ok(client), Some(etcd)) => etcdctl::compare_clusters(&client, &server, etcd)?,
             (Err(error), _) => workspace::skip(format!("{error:#}"))?,
             _ => {}
         }
@@ -114,8 +114,8 @@ fn link_as_tool(server: &Path, tool: &str) -> Result<PathBuf> {
     let link = workspace::target_subdir("clients/ours")?.join(tool);
     // The link does not exist before the first run.
     let _ = fs::remove_file(&link);
-    let linked = symlink(server, &link);
-    linked.with_context(|| format!("cannot link {}", link.display()))?;
+    let result = symlink(server, &link);
+    result.with_context(|| format!("cannot link {}", link.display()))?;
     Ok(link)
 }
 

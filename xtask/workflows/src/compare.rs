@@ -92,7 +92,7 @@ fn compare_random_requests(server: &Path, etcd: &GoEtcd, seed: u64, sequences: u
     Cluster::new(&[&etcd.etcd], ETCD_FLAGS)?.run(|etcd_cluster| {
         Cluster::new(&[server], FLAGS)?.run(|node_bin_cluster| {
             let proxy = Proxy::start(&node_bin_cluster.members[0], None)?;
-            let both = BothServers {
+            let servers = BothServers {
                 etcd: Client::lazy(&etcd_cluster.members[0].client_url)?,
                 node_bin_routes: [
                     (
@@ -105,7 +105,7 @@ fn compare_random_requests(server: &Path, etcd: &GoEtcd, seed: u64, sequences: u
                 delete_to_end_revisions: BTreeSet::new(),
                 identities: Identities::default(),
             };
-            block_on(both.run(seed, sequences))
+            block_on(servers.run(seed, sequences))
         })
     })
 }
@@ -149,8 +149,8 @@ impl BothServers {
         for _ in 0..REQUESTS_PER_SEQUENCE {
             let rpc = match rng.random_range(0..12) {
                 0 if has_users => {
-                    let name = users::user(rng);
-                    let password = users::password(rng);
+                    let name = users::random_user(rng);
+                    let password = users::random_password(rng);
                     self.log_in(name, password).await?;
                     continue;
                 }
@@ -170,7 +170,7 @@ impl BothServers {
         }
         self.watch(rng, &identity).await?;
         if has_users {
-            self.turn_auth_off().await?;
+            self.disable_auth().await?;
         }
         self.send_to_both(HashKvRequest { revision: 0 }, &Identity::default())
             .await
@@ -251,7 +251,7 @@ impl BothServers {
     }
 
     /// Turns auth off if it is on.
-    async fn turn_auth_off(&mut self) -> Result<()> {
+    async fn disable_auth(&mut self) -> Result<()> {
         for password in PASSWORDS {
             self.log_in(ROOT, password).await?;
         }
@@ -312,8 +312,10 @@ async fn collect_watch_events(
         let response = stream.next().await.map_err(format_error)?;
         if response.canceled {
             let reason = response.cancel_reason;
-            let compacted = response.compact_revision;
-            return Err(format!("{events:?}, canceled at {compacted}: {reason}"));
+            let compact_revision = response.compact_revision;
+            return Err(format!(
+                "{events:?}, canceled at {compact_revision}: {reason}"
+            ));
         }
         for event in response.events {
             let kv = event.kv.as_ref();

@@ -98,7 +98,7 @@ fn run_scenario(
 ) -> Result<()> {
     let started = Instant::now();
     let endpoints = cluster.endpoints();
-    let clients = block_on(Activity::start(
+    let activity = block_on(Activity::start(
         cluster,
         &endpoints,
         WORKERS,
@@ -110,7 +110,7 @@ fn run_scenario(
     let (write_result, kill_result) = thread::scope(|scope| {
         let writer = scope.spawn(|| {
             let _entered = runtime.enter();
-            let mut records = records::records();
+            let mut records = records::load_records();
             records.truncate(size.max_records);
             records::put_all(records, &endpoints, etcdctl, deadline)
         });
@@ -120,18 +120,18 @@ fn run_scenario(
     // The wiped member starts with an empty log, possibly after most of the operations. It must fill a segment, too.
     let has_rotated = |member| RotationStats::read(member).has_rotated();
     let has_enough_load =
-        || clients.acknowledged() >= size.min_operations && cluster.members.iter().all(has_rotated);
+        || activity.acked_count() >= size.min_operations && cluster.members.iter().all(has_rotated);
     while kill_result.is_ok() && !has_enough_load() && Instant::now() < deadline {
         sleep(Duration::from_millis(50));
     }
-    let results = block_on(clients.finish())?;
+    let results = block_on(activity.finish())?;
     kill_result?;
     let records = write_result
         .ok()
         .context("the writer of records panicked")??;
-    let acknowledged = results.report.acknowledged_at.len();
-    if acknowledged < size.min_operations {
-        bail!("only {acknowledged} operations were acknowledged within {LOAD_DURATION_MAX:?}");
+    let acked_count = results.report.acknowledged_at.len();
+    if acked_count < size.min_operations {
+        bail!("only {acked_count} operations were acknowledged within {LOAD_DURATION_MAX:?}");
     }
     println!(
         "{} records; {:.0} s so far",
@@ -139,10 +139,10 @@ fn run_scenario(
         started.elapsed().as_secs_f64()
     );
     check_rotation(cluster)?;
-    let locks = results.verify(&endpoints, &records)?;
+    let lock_responses = results.verify(&endpoints, &records)?;
     if size.kills == LONG.kills {
         // A short run may have few locks.
-        locks.check()?;
+        lock_responses.check()?;
     }
     let elapsed = started.elapsed();
     println!("verified after {:.0} s in all", elapsed.as_secs_f64());
@@ -181,7 +181,7 @@ fn rejoin_by_snapshot(cluster: &mut Cluster, victim: usize) -> Result<()> {
             .sum()
     };
     let sent_before = snapshots_sent(cluster);
-    let log_offset = workspace::read(&cluster.members[victim].log)?.len();
+    let log_offset = workspace::read(&cluster.members[victim].log_path)?.len();
     rejoin(cluster, victim, false)?;
     cluster.wait_healthy()?;
     let member = &cluster.members[victim];
@@ -190,10 +190,11 @@ fn rejoin_by_snapshot(cluster: &mut Cluster, victim: usize) -> Result<()> {
         let received = member
             .metric("etcd_network_snapshot_receive_success")
             .unwrap_or_default();
-        let installed = workspace::read(&member.log)?[log_offset..].contains("applied snapshot");
+        let is_installed =
+            workspace::read(&member.log_path)?[log_offset..].contains("applied snapshot");
         ensure!(
-            sent >= 1.0 && received >= 1.0 && installed,
-            "{} was wiped, but snapshots sent: {sent}, received: {received}, installed: {installed}",
+            sent >= 1.0 && received >= 1.0 && is_installed,
+            "{} was wiped, but snapshots sent: {sent}, received: {received}, installed: {is_installed}",
             member.name
         );
         Ok(())

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use crate::workspace;
 
 /// The directory that contains `prometheus`, `promtool` and `jsonnet`.
-pub fn prometheus() -> Result<PathBuf> {
+pub fn prometheus_bin_dir() -> Result<PathBuf> {
     let dir = workspace::target_subdir("monitoring")?;
     let bin_dir = dir.join("usr/bin");
     let names = ["prometheus", "promtool", "jsonnet"];

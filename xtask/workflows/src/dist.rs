@@ -9,7 +9,7 @@ mod build;
 pub mod chart;
 mod image;
 mod packages;
-mod trials;
+mod smoke_tests;
 
 use std::{
     env, fs,
@@ -51,7 +51,7 @@ pub fn dist(options: cli::Dist) -> Result<()> {
         required_tools.extend(BUILD_TOOLS);
     }
     if !options.only_make {
-        required_tools.extend(trials::REQUIRED_TOOLS);
+        required_tools.extend(smoke_tests::REQUIRED_TOOLS);
     }
     require_tools(&required_tools)?;
     if !options.only_make && !process::geteuid().is_root() {
@@ -60,7 +60,7 @@ pub fn dist(options: cli::Dist) -> Result<()> {
     let dir = workspace::target_subdir("dist")?;
     let packages = dir.join("packages");
     if options.only_try {
-        return trials::run(&packages);
+        return smoke_tests::run(&packages);
     }
     // The modes of the packaged files must not depend on the user's umask.
     process::umask(Mode::from_raw_mode(0o022));
@@ -77,7 +77,7 @@ pub fn dist(options: cli::Dist) -> Result<()> {
     if options.only_make {
         return Ok(());
     }
-    trials::run(&packages)?;
+    smoke_tests::run(&packages)?;
     ensure!(
         build::commit()? == commit,
         "the sources have changed meanwhile, so a second build cannot give the same bytes"
@@ -136,13 +136,13 @@ fn create_packages(archiver: &Archiver, binaries: &[PathBuf], dir: &Path) -> Res
 
 /// Fails with a list of all missing tools and the commands that install them.
 fn require_tools(tools: &[Tool]) -> Result<()> {
-    let missing: Vec<String> = tools
+    let missing_tools: Vec<String> = tools
         .iter()
         .filter(|(tool, _)| !workspace::is_installed(tool))
         .map(|(tool, install_command)| {
             format!("{tool} is missing: `{install_command}` installs it")
         })
         .collect();
-    ensure!(missing.is_empty(), missing.join("\n"));
+    ensure!(missing_tools.is_empty(), missing_tools.join("\n"));
     Ok(())
 }

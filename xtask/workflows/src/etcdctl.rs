@@ -159,7 +159,7 @@ impl Etcdctl {
         let help = self.execute("help", "")?;
         Ok(parse_help_commands(&help)
             .iter()
-            .any(|known| known == command))
+            .any(|listed_command| listed_command == command))
     }
 
     fn build_command(&mut self, command: &str) -> Command {

@@ -97,12 +97,12 @@ fn check_write_gaps(
         median.as_millis(),
         p90.as_millis(),
         gaps.iter().map(Duration::as_millis).collect::<Vec<_>>(),
-        report.slowest.as_secs_f64(),
+        report.max_latency.as_secs_f64(),
     );
-    if report.slowest > MAX_OPERATION_TIME {
+    if report.max_latency > MAX_OPERATION_TIME {
         bail!(
             "an operation took {:?}, more than {MAX_OPERATION_TIME:?}",
-            report.slowest
+            report.max_latency
         );
     }
     if median > max_median {

@@ -20,9 +20,9 @@ use crate::{
 /// A change to a single key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Put this value.
+    /// A put: the key and its value.
     Put(Bytes, Bytes),
-    /// Delete this key, last put at this revision.
+    /// A delete: the key, and the revision at which it was last put.
     Delete(Bytes, i64),
 }
 
@@ -32,7 +32,7 @@ pub struct Attempt {
     /// Its changes: one for a put or delete, several for a transaction.
     pub changes: Vec<Change>,
     /// The revision in the response, or `None` if the request failed or got no response.
-    pub acknowledged: Option<i64>,
+    pub acknowledged_revision: Option<i64>,
 }
 
 /// A key that is always put with the same value, is retried until acknowledged, and is never deleted.
@@ -45,7 +45,7 @@ pub struct RepeatedKey {
     /// Number of attempts. Each may have taken effect.
     pub attempts: usize,
     /// The acknowledged revisions.
-    pub acknowledged: Vec<i64>,
+    pub acknowledged_revisions: Vec<i64>,
 }
 
 impl RepeatedKey {
@@ -55,7 +55,7 @@ impl RepeatedKey {
             key,
             value,
             attempts: 0,
-            acknowledged: Vec::new(),
+            acknowledged_revisions: Vec::new(),
         }
     }
 }
@@ -173,16 +173,16 @@ pub fn verify(
         }
     }
     let empty_history = BTreeMap::new();
-    let history_of = |key: &[u8]| keys.get(key).unwrap_or(&empty_history);
+    let key_history = |key: &[u8]| keys.get(key).unwrap_or(&empty_history);
     let effect_revision = |change: &Change| match change {
         Change::Put(key, put_value) => {
-            let mut values = history_of(key).iter();
+            let mut values = key_history(key).iter();
             values
                 .find(|(_, value)| **value == Some(&**put_value))
                 .map(|(revision, _)| *revision)
         }
         // The key is not put again before the deletion is acknowledged.
-        Change::Delete(key, put_revision) => history_of(key)
+        Change::Delete(key, put_revision) => key_history(key)
             .range(put_revision + 1..)
             .next()
             .map(|(revision, _)| *revision),
@@ -191,7 +191,7 @@ pub fn verify(
     let mut authors = RevisionAuthors::default();
     for attempt in attempts {
         let effects: BTreeSet<Option<i64>> = attempt.changes.iter().map(effect_revision).collect();
-        match (effects.first(), attempt.acknowledged) {
+        match (effects.first(), attempt.acknowledged_revision) {
             (Some(Some(revision)), acknowledged)
                 if effects.len() == 1
                     && acknowledged.is_none_or(|acknowledged| acknowledged == *revision) =>
@@ -205,7 +205,7 @@ pub fn verify(
         }
     }
     for repeated_key in repeated {
-        let history = history_of(repeated_key.key.as_bytes());
+        let history = key_history(repeated_key.key.as_bytes());
         check_repeated_key(repeated_key, history)?;
         for revision in history.keys() {
             authors.record(*revision, &repeated_key.key)?;
@@ -238,7 +238,7 @@ fn check_repeated_key(
         bail!("{key} was put {puts} times, but tried {attempts} times");
     }
     match repeated_key
-        .acknowledged
+        .acknowledged_revisions
         .iter()
         .find(|revision| !history.contains_key(revision))
     {
@@ -289,7 +289,7 @@ mod tests {
         let check = |attempts: &[(&[Change], Option<i64>)]| {
             let attempts = attempts.iter().map(|(changes, acknowledged)| Attempt {
                 changes: changes.to_vec(),
-                acknowledged: *acknowledged,
+                acknowledged_revision: *acknowledged,
             });
             verify(&events, &attempts.collect::<Vec<_>>(), &[], &[])
         };
@@ -357,7 +357,7 @@ mod tests {
     fn a_repeated_key_has_its_value_at_every_revision() {
         let mut repeated_key = RepeatedKey::new("k".into(), "v".into());
         repeated_key.attempts = 2;
-        repeated_key.acknowledged = vec![7];
+        repeated_key.acknowledged_revisions = vec![7];
         let history = |puts: &[(i64, &'static str)]| {
             puts.iter()
                 .map(|(revision, value)| (*revision, Some(value.as_bytes())))

@@ -131,7 +131,7 @@ const SCENARIOS: &[Scenario] = &[
         Part::Database,
         "one database file, in turn",
         &[REFERENCE_RELEASE],
-        database::alternate,
+        database::alternate_engines,
     ),
     scenario(
         Part::Database,
@@ -143,7 +143,7 @@ const SCENARIOS: &[Scenario] = &[
         Part::Swap,
         "one data directory, in turn",
         &[DEBIAN, "3.5.35", REFERENCE_RELEASE, "3.7.3"],
-        directory::alternate,
+        directory::alternate_servers,
     ),
     scenario(
         Part::Swap,

@@ -26,7 +26,7 @@ pub enum Layout {
     Plain,
     /// mTLS for clients and peers, and a plain metrics URL.
     Kubeadm,
-    /// The same, with `--listen-client-http-urls`: the client URLs speak only gRPC.
+    /// Like `Kubeadm`, but with `--listen-client-http-urls`, so the client URLs serve only gRPC.
     K3s,
     /// Authentication is on, and tools log in with a password.
     Users,
@@ -38,8 +38,8 @@ pub enum Layout {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Servers {
-    Ours,
-    Go,
+    NodeBin,
+    Etcd,
     /// The members alternate between node-bin and etcd.
     Mixed,
 }
@@ -71,7 +71,7 @@ impl Setup {
         use Layout::*;
         let mut all = Vec::new();
         for layout in [Plain, Kubeadm, K3s, Users, Names, Forwarded] {
-            let servers = [Servers::Ours, Servers::Go, Servers::Mixed];
+            let servers = [Servers::NodeBin, Servers::Etcd, Servers::Mixed];
             all.extend(servers.map(|servers| Setup { layout, servers }));
         }
         all.retain(|setup| setup.to_string().contains(filter));
@@ -94,7 +94,7 @@ impl Setup {
         let Setup { layout, servers } = self;
         let binaries =
             (0..if layout == Layout::Names { 5 } else { 3 }).map(|index| match servers {
-                Servers::Ours => node_bin,
+                Servers::NodeBin => node_bin,
                 Servers::Mixed if index % 2 == 0 => node_bin,
                 _ => etcd,
             });
@@ -120,8 +120,8 @@ impl Setup {
             if layout == Layout::Names {
                 member.name = format!("ip-10-120-34-{index}.eu-central-1.compute.k8s.local");
             }
-            member.log = dir.join(format!("n{index}.log"));
-            workspace::write(&member.log, "")?;
+            member.log_path = dir.join(format!("n{index}.log"));
+            workspace::write(&member.log_path, "")?;
             member.client_url = url("http", client_port);
             member.peer_url = url("http", relay_port);
             relays.add(relay_port, peer_port)?;
@@ -157,7 +157,7 @@ impl Setup {
                     "--listen-client-http-urls={}",
                     url("https", http_port)
                 )),
-                // Nothing listens there.
+                // Nothing listens on the advertised port.
                 Layout::Forwarded => advertised_url = url("http", advertised_port),
                 _ => {}
             }
@@ -199,8 +199,8 @@ impl fmt::Display for Setup {
 }
 
 fn ports<const N: usize>() -> Result<[u16; N]> {
-    let free = free_ports(N)?;
-    Ok(std::array::from_fn(|index| free[index]))
+    let ports = free_ports(N)?;
+    Ok(std::array::from_fn(|index| ports[index]))
 }
 
 impl Deployment<'_> {

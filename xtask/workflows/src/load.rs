@@ -40,13 +40,13 @@ pub struct Report {
     /// Times of the acknowledgements, ascending.
     pub acknowledged_at: Vec<Instant>,
     /// Duration of the slowest operation, retries included, acknowledged or not.
-    pub slowest: Duration,
+    pub max_latency: Duration,
 }
 
 /// A running load.
 #[derive(Default)]
 pub struct Load {
-    acknowledged: Arc<AtomicUsize>,
+    acknowledged_count: Arc<AtomicUsize>,
     workers: Workers<Report>,
 }
 
@@ -68,15 +68,19 @@ impl Load {
                 put_count: 0,
                 report: Report::default(),
             };
-            let task = worker.run(delay, load.workers.stop_token(), load.acknowledged.clone());
+            let task = worker.run(
+                delay,
+                load.workers.stop_token(),
+                load.acknowledged_count.clone(),
+            );
             load.workers.spawn(task);
         }
         Ok(load)
     }
 
     /// Number of acknowledged operations so far.
-    pub fn acknowledged(&self) -> usize {
-        self.acknowledged.load(Ordering::Relaxed)
+    pub fn acknowledged_count(&self) -> usize {
+        self.acknowledged_count.load(Ordering::Relaxed)
     }
 
     /// Stops the workers after their current request, and returns the report. Fails if a worker gave up or does not
@@ -87,7 +91,7 @@ impl Load {
         for worker_report in worker_reports.await? {
             report.attempts.extend(worker_report.attempts);
             report.acknowledged_at.extend(worker_report.acknowledged_at);
-            report.slowest = report.slowest.max(worker_report.slowest);
+            report.max_latency = report.max_latency.max(worker_report.max_latency);
         }
         report.acknowledged_at.sort_unstable();
         Ok(report)
@@ -111,11 +115,11 @@ impl Worker {
         mut self,
         delay: Duration,
         stop: CancellationToken,
-        acknowledged: Arc<AtomicUsize>,
+        acknowledged_count: Arc<AtomicUsize>,
     ) -> Result<Report> {
         while !stop.is_cancelled() {
             if self.run_operation(&stop).await? {
-                acknowledged.fetch_add(1, Ordering::Relaxed);
+                acknowledged_count.fetch_add(1, Ordering::Relaxed);
             }
             tokio::time::sleep(delay).await;
         }
@@ -130,9 +134,9 @@ impl Worker {
         loop {
             let changes = self.choose_changes(kind);
             let result = send(&self.clients[self.client_index], &changes).await;
-            self.report.slowest = self.report.slowest.max(started.elapsed());
-            let acknowledged = result.as_ref().ok().copied();
-            if let Some(revision) = acknowledged {
+            self.report.max_latency = self.report.max_latency.max(started.elapsed());
+            let acknowledged_revision = result.as_ref().ok().copied();
+            if let Some(revision) = acknowledged_revision {
                 for change in &changes {
                     if let Change::Put(key, _) = change {
                         self.live_keys.push((key.clone(), revision));
@@ -142,7 +146,7 @@ impl Worker {
             }
             self.report.attempts.push(Attempt {
                 changes,
-                acknowledged,
+                acknowledged_revision,
             });
             match result {
                 Ok(_) => return Ok(true),
@@ -163,18 +167,18 @@ impl Worker {
         match kind {
             0..15 if !self.live_keys.is_empty() => vec![self.delete()],
             15..30 if self.live_keys.len() > 1 => {
-                let deleted = self.delete();
-                vec![self.put(), self.put(), deleted]
+                let delete = self.delete();
+                vec![self.put(), self.put(), delete]
             }
             _ => vec![self.put()],
         }
     }
 
     fn put(&mut self) -> Change {
-        let reuse = !self.live_keys.is_empty()
+        let should_reuse_key = !self.live_keys.is_empty()
             && (self.live_keys.len() >= LIVE_KEYS_MAX || self.rng.random_bool(0.4));
         self.put_count += 1;
-        let key = if reuse {
+        let key = if should_reuse_key {
             self.take_key().0
         } else {
             format!("load/{}/{}", self.id, self.put_count).into()
@@ -263,7 +267,7 @@ mod tests {
         let port = crate::cluster::free_ports(1).unwrap()[0];
         let endpoint = format!("http://127.0.0.1:{port}");
         let load = Load::start(&[endpoint], 4, Duration::ZERO, 1).unwrap();
-        assert_eq!(load.acknowledged(), 0);
+        assert_eq!(load.acknowledged_count(), 0);
         let report = load.finish().await.unwrap();
         assert!(report.acknowledged_at.is_empty());
     }

@@ -43,7 +43,7 @@ use xtask::{
 };
 
 fn main() -> ExitCode {
-    cli::run(None, |verb| match verb {
+    cli::run(None, |command| match command {
         XtaskCommand::Workflow(workflow) => run(workflow),
         _ => bail!("only `cargo xtask` runs this verb"),
     })

@@ -57,14 +57,14 @@ fn run_cases<C: Sync>(
         .iter()
         .filter(|(name, _)| name.contains(filter))
         .collect();
-    let next = AtomicUsize::new(0);
-    let passed = AtomicUsize::new(0);
+    let next_index = AtomicUsize::new(0);
+    let passed_count = AtomicUsize::new(0);
     let runtime = Handle::current();
     let worker = || {
         let _entered = runtime.enter();
-        while let Some((name, case)) = cases.get(next.fetch_add(1, Ordering::Relaxed)) {
+        while let Some((name, case)) = cases.get(next_index.fetch_add(1, Ordering::Relaxed)) {
             let outcome = run(case);
-            passed.fetch_add(outcome.is_ok().into(), Ordering::Relaxed);
+            passed_count.fetch_add(outcome.is_ok().into(), Ordering::Relaxed);
             println!(
                 "{name:<22} {}",
                 outcome.unwrap_or_else(|error| format!("FAILED: {error:#}"))
@@ -72,7 +72,7 @@ fn run_cases<C: Sync>(
         }
     };
     thread::scope(|threads| (0..concurrency).for_each(|_| drop(threads.spawn(worker))));
-    match cases.len() - passed.into_inner() {
+    match cases.len() - passed_count.into_inner() {
         _ if cases.is_empty() => bail!("no case contains `{filter}`"),
         0 => Ok(()),
         failed => bail!("{failed} of {} cases failed", cases.len()),

@@ -108,15 +108,16 @@ impl Link {
         {
             *allowed_by = Some(cut);
         } else {
-            // An error means that the relays are dropped.
+            // An error means that the relays have been dropped.
             let _ = self.cut.clone().wait_for(Option::is_none).await;
         }
     }
 }
 
 /// Whether one of these processes owns the socket between two ports.
-fn has_dialed(processes: &[u32], local: u16, remote: u16) -> bool {
-    let Some(inode) = (0..LOOKUP_ATTEMPTS).find_map(|_| socket_inode(local, remote)) else {
+fn has_dialed(processes: &[u32], local_port: u16, remote_port: u16) -> bool {
+    let Some(inode) = (0..LOOKUP_ATTEMPTS).find_map(|_| socket_inode(local_port, remote_port))
+    else {
         return false;
     };
     let socket = format!("socket:[{inode}]");
@@ -125,9 +126,9 @@ fn has_dialed(processes: &[u32], local: u16, remote: u16) -> bool {
     files.any(|file| fs::read_link(file.path()).is_ok_and(|target| target.as_os_str() == &*socket))
 }
 
-fn socket_inode(local: u16, remote: u16) -> Option<String> {
+fn socket_inode(local_port: u16, remote_port: u16) -> Option<String> {
     let host = u32::from_ne_bytes(Ipv4Addr::LOCALHOST.octets());
-    let addresses = format!("{host:08X}:{local:04X} {host:08X}:{remote:04X}");
+    let addresses = format!("{host:08X}:{local_port:04X} {host:08X}:{remote_port:04X}");
     let sockets = fs::read_to_string("/proc/net/tcp").ok()?;
     let (_, fields) = sockets.split_once(&addresses)?;
     fields.split_whitespace().nth(6).map(String::from)
@@ -155,22 +156,26 @@ mod tests {
             let mut relays = Relays::default();
             relays.add(relay_port, target_port).unwrap();
             let mut dialer = TcpStream::connect(("127.0.0.1", relay_port)).await.unwrap();
-            let (mut accepted, _) = member.accept().await.unwrap();
+            let (mut server_stream, _) = member.accept().await.unwrap();
             relays.cut(Cut {
                 ports: Vec::from_iter(allows_port.then_some(target_port)),
                 processes: Vec::from_iter(allows_dialer.then(std::process::id)),
             });
             dialer.write_u8(1).await.unwrap();
-            accepted.write_u8(2).await.unwrap();
+            server_stream.write_u8(2).await.unwrap();
             if !(allows_port && allows_dialer) {
-                let either = async {
-                    tokio::select! { _ = accepted.read_u8() => (), _ = dialer.read_u8() => () }
+                let either_read = async {
+                    tokio::select! { _ = server_stream.read_u8() => (), _ = dialer.read_u8() => () }
                 };
-                assert!(timeout(Duration::from_millis(200), either).await.is_err());
+                assert!(
+                    timeout(Duration::from_millis(200), either_read)
+                        .await
+                        .is_err()
+                );
                 relays.heal();
             }
-            let both = async { tokio::try_join!(accepted.read_u8(), dialer.read_u8()) };
-            let received = timeout(Duration::from_secs(10), both).await;
+            let both_reads = async { tokio::try_join!(server_stream.read_u8(), dialer.read_u8()) };
+            let received = timeout(Duration::from_secs(10), both_reads).await;
             assert_eq!(received.unwrap().unwrap(), (1, 2));
         }
     }

@@ -40,10 +40,10 @@ pub fn command() -> Result<Command> {
 
 /// Runs a [`command`]. If it fails, it has already printed the reason, and this process exits with the same code.
 pub fn run(command: &mut Command) -> Result<()> {
-    let mut sandboxed = Process::start(command.stdin(Stdio::piped()))?;
-    // PID 1 ignores Ctrl-C. It exits when this pipe closes, which `wait` would do.
-    let _pipe = sandboxed.child.stdin.take();
-    let status = sandboxed.child.wait();
+    let mut sandbox_process = Process::start(command.stdin(Stdio::piped()))?;
+    // PID 1 ignores Ctrl-C, and exits when this pipe closes instead. Take the pipe, because `wait` would close it.
+    let _pipe = sandbox_process.child.stdin.take();
+    let status = sandbox_process.child.wait();
     let status = status.context("cannot wait for the sandbox")?;
     match status.code() {
         Some(0) => Ok(()),
@@ -60,7 +60,7 @@ pub fn is_inside() -> bool {
 /// Prepares the sandbox for clusters. Call this first inside the sandbox.
 pub fn set_up() -> Result<()> {
     thread::spawn(|| {
-        // An error also means that the process outside is gone.
+        // A read error, like EOF, means that the parent process outside the sandbox has exited.
         let _ = io::copy(&mut io::stdin(), &mut io::sink());
         process::exit(1);
     });

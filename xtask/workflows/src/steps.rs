@@ -99,8 +99,11 @@ pub fn restore(server: &Path, tool: &Path, file: &Path, flags: &[&str]) -> Resul
 pub fn wait_backed_up(cluster: &Cluster) -> Result<()> {
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64();
     eventually(CATCH_UP_TIMEOUT, || {
-        let covered = cluster.members[0].metric("node_bin_backup_covered_timestamp_seconds");
-        ensure!(covered > Some(now), "the backup covers only {covered:?}");
+        let covered_until = cluster.members[0].metric("node_bin_backup_covered_timestamp_seconds");
+        ensure!(
+            covered_until > Some(now),
+            "the backup covers only {covered_until:?}"
+        );
         Ok(())
     })
 }

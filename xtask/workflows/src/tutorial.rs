@@ -31,7 +31,7 @@ pub fn tutorial() -> Result<()> {
         sandbox::set_up()?;
         return run_all_steps(&bin_dir);
     }
-    if workspace::or_skip(sandbox::check().and_then(|()| debian::prometheus()))?.is_none() {
+    if workspace::or_skip(sandbox::check().and_then(|()| debian::prometheus_bin_dir()))?.is_none() {
         return Ok(());
     }
     let server = workspace::build_server()?;
@@ -45,7 +45,7 @@ pub fn tutorial() -> Result<()> {
 
 fn run_all_steps(bin_dir: &Path) -> Result<()> {
     let path = env::var_os("PATH").unwrap_or_default();
-    let dirs = [bin_dir.into(), debian::prometheus()?];
+    let dirs = [bin_dir.into(), debian::prometheus_bin_dir()?];
     let path = env::join_paths(dirs.into_iter().chain(env::split_paths(&path)))?;
     let mut bash = workspace::new_command("bash");
     bash.env_clear().env("PATH", path);

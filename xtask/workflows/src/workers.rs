@@ -31,29 +31,31 @@ impl<T: Send + 'static> Workers<T> {
 
     /// Returns the error of a worker that exited before the stop signal.
     pub fn check(&mut self) -> Result<()> {
-        let joined = self.tasks.try_join_next();
-        joined.map_or(Ok(()), |joined| flatten_join_result(joined).map(drop))
+        let join_result = self.tasks.try_join_next();
+        join_result.map_or(Ok(()), |join_result| {
+            flatten_join_result(join_result).map(drop)
+        })
     }
 
     /// Stops the workers. Returns their results, or the first error.
     pub async fn finish(mut self) -> Result<Vec<T>> {
         self.stop.cancel();
         let mut results = Vec::new();
-        while let Some(joined) = self.tasks.join_next().await {
-            results.push(flatten_join_result(joined)?);
+        while let Some(join_result) = self.tasks.join_next().await {
+            results.push(flatten_join_result(join_result)?);
         }
         Ok(results)
     }
 
     /// Like [`Self::finish`], but with a timeout. The error includes `name`.
-    pub async fn finish_within(self, deadline: Duration, name: &str) -> Result<Vec<T>> {
-        let result = timeout(deadline, self.finish()).await;
-        result.with_context(|| format!("{name} did not end within {deadline:?}"))?
+    pub async fn finish_within(self, max_wait: Duration, name: &str) -> Result<Vec<T>> {
+        let result = timeout(max_wait, self.finish()).await;
+        result.with_context(|| format!("{name} did not end within {max_wait:?}"))?
     }
 }
 
-fn flatten_join_result<T>(joined: Result<Result<T>, JoinError>) -> Result<T> {
-    joined.context("a client panicked")?
+fn flatten_join_result<T>(join_result: Result<Result<T>, JoinError>) -> Result<T> {
+    join_result.context("a client panicked")?
 }
 
 /// Distributes the items among the clients, round-robin. Each client works on one item at a time.

@@ -19,8 +19,8 @@ use crate::{
 
 /// Approximate number of pages repacked per commit.
 const BATCH_PAGES: u64 = 512;
-/// Approximate number of pages surveyed per step.
-const SURVEY_PAGES: u64 = 4096;
+/// Approximate number of pages scanned per step.
+const SCAN_PAGES: u64 = 4096;
 /// Maximum number of pages per read when reading adjacent leaves.
 const READ_AHEAD_PAGES: u64 = 64;
 /// Leaves are repacked only if that frees at least `1 / MIN_GAIN_DIVISOR` of their pages.
@@ -29,9 +29,9 @@ const MIN_GAIN_DIVISOR: u64 = 64;
 /// The leaves that are worth packing, and the progress of the search for them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PackPlan {
-    /// The survey's current position: the bucket index, and the key within that bucket.
+    /// The scan's current position: the bucket index, and the key within that bucket.
     bucket: usize,
-    from: Bytes,
+    next_key: Bytes,
     ranges: VecDeque<LeafRange>,
     /// Number of pages that would be freed by repacking all leaves found so far.
     pub reclaimable_pages: u64,
@@ -54,7 +54,7 @@ pub(super) struct PackBatch {
 }
 
 impl PackPlan {
-    /// Returns a completed survey that found nothing to repack.
+    /// Returns the plan of a completed scan that found nothing to repack.
     pub(super) fn none() -> PackPlan {
         PackPlan {
             bucket: usize::MAX,
@@ -66,41 +66,41 @@ impl PackPlan {
         self.ranges.is_empty()
     }
 
-    /// Surveys the next batch of leaves. Returns `true` when all buckets have been surveyed.
-    pub(super) fn survey(&mut self, file: &PageFile, state: &State) -> Result<bool, BoltError> {
+    /// Scans the next batch of leaves. Returns `true` when all buckets have been scanned.
+    pub(super) fn scan(&mut self, file: &PageFile, state: &State) -> Result<bool, BoltError> {
         let mut pages_read = 0;
-        while pages_read < SURVEY_PAGES {
+        while pages_read < SCAN_PAGES {
             let Some(bucket) = state.buckets.get(self.bucket) else {
                 return Ok(true);
             };
             let mut next = None;
-            if let Some(branch) = LowestBranch::find(file, state, &bucket.root, &self.from)? {
-                let first = branch.page.child_index(&self.from);
-                let (leaves, pages, packed) = measure(file, state, &branch.page, first)?;
-                if pages.saturating_sub(packed) * MIN_GAIN_DIVISOR >= pages {
+            if let Some(branch) = LowestBranch::find(file, state, &bucket.root, &self.next_key)? {
+                let first = branch.page.child_index(&self.next_key);
+                let (leaves, pages, packed_pages) = measure(file, state, &branch.page, first)?;
+                if pages.saturating_sub(packed_pages) * MIN_GAIN_DIVISOR >= pages {
                     let key = |index| Bytes::copy_from_slice(branch.page.key(index));
                     self.ranges.push_back(LeafRange {
                         bucket: bucket.name.clone(),
                         first: key(first),
                         last: key(first + leaves - 1),
                     });
-                    self.reclaimable_pages += pages - packed;
+                    self.reclaimable_pages += pages - packed_pages;
                 }
                 next = branch.key_at(first + leaves);
                 pages_read = pages_read + pages;
             }
             self.bucket += usize::from(next.is_none());
-            self.from = next.unwrap_or_default();
+            self.next_key = next.unwrap_or_default();
         }
         Ok(false)
     }
 
-    /// Returns up to `leaves_max` leaves to repack next. The leaves may have been modified since they were surveyed.
+    /// Returns up to `max_leaves` leaves to repack next. The leaves may have been modified since they were scanned.
     pub(super) fn next_batch(
         &self,
         file: &PageFile,
         state: &State,
-        leaves_max: usize,
+        max_leaves: usize,
     ) -> Result<Option<PackBatch>, BoltError> {
         let Some(range) = self.ranges.front() else {
             return Ok(None);
@@ -114,7 +114,7 @@ impl PackPlan {
             && let Some(branch) = LowestBranch::find(file, state, root, &range.first)?
         {
             let first = branch.page.child_index(&range.first);
-            let indexes = (first..=branch.page.child_index(&range.last)).take(leaves_max);
+            let indexes = (first..=branch.page.child_index(&range.last)).take(max_leaves);
             batch.keys = indexes.map(|index| branch.page.shared_key(index)).collect();
             batch.next = branch.key_at(first + batch.keys.len());
         }
@@ -141,8 +141,10 @@ impl PackBatch {
         let edit = Edit::Keep;
         let changes = self.keys.iter().map(|key| Change { key, edit });
         let buckets = apply(txn, before, &[(&self.bucket[..], changes.collect())])?;
-        let saves = txn.saves_pages();
-        saves.then(|| commit_buckets(txn, buckets)).transpose()
+        let saves_pages = txn.saves_pages();
+        saves_pages
+            .then(|| commit_buckets(txn, buckets))
+            .transpose()
     }
 }
 
@@ -158,21 +160,21 @@ fn measure(
     let page_size = file.page_size;
     let mut index = first;
     let mut pages = 0;
-    let mut packed = 0;
+    let mut packed_pages = 0;
     while index < branch.len() && pages < BATCH_PAGES {
         let indexes = index..branch.len();
         for leaf in file.load_children(branch, indexes, READ_AHEAD_PAGES, state.high_water)? {
             index = index + 1;
             pages = pages + leaf.pages(page_size);
-            let full = leaf
+            let full_nodes = leaf
                 .elements()
                 .filter_map(|row| packer.push(row, |_, _| true));
-            packed += full.map(|node| node.pages(page_size)).sum::<usize>();
+            packed_pages += full_nodes.map(|node| node.pages(page_size)).sum::<usize>();
         }
     }
     let rest = packer.finish(false);
-    packed += rest.map(|node| node.pages(page_size)).sum::<usize>();
-    Ok((index - first, pages, packed as u64))
+    packed_pages += rest.map(|node| node.pages(page_size)).sum::<usize>();
+    Ok((index - first, pages, packed_pages as u64))
 }
 
 /// A branch whose children are leaves.

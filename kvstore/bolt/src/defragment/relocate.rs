@@ -58,12 +58,12 @@ pub(super) fn relocate(
         let length = page.pages(txn.page_size());
         let destination = txn.freelist().find_free_run(length);
         let is_bucket_list_page = txn.is_bucket_list_page(number);
-        let is_moved = match on_blocked {
+        let should_move = match on_blocked {
             _ if destination < number => true,
             OnBlocked::Skip => false,
-            OnBlocked::Evacuate(ceiling)
+            OnBlocked::Evacuate(max_pages)
                 if pages_read == 0
-                    || destination + length <= ceiling.max(txn.freelist().high_water()) =>
+                    || destination + length <= max_pages.max(txn.freelist().high_water()) =>
             {
                 true
             }
@@ -71,13 +71,13 @@ pub(super) fn relocate(
         };
         pages.start = number + length;
         pages_read = pages_read + length;
-        if is_moved && is_bucket_list_page {
+        if should_move && is_bucket_list_page {
             moves_bucket_list = true;
-        } else if is_moved {
+        } else if should_move {
             let target = page.is_leaf.then(|| txn.copy(&page, &[])).transpose()?;
             moves.targets.insert(number, target);
-            let first = (page.len() > 0).then(|| Bytes::copy_from_slice(page.key(0)));
-            moves.keys.extend(first);
+            let first_key = (page.len() > 0).then(|| Bytes::copy_from_slice(page.key(0)));
+            moves.keys.extend(first_key);
         }
     }
     if moves.targets.is_empty() && !moves_bucket_list {
@@ -109,14 +109,14 @@ fn relink(
     targets: &mut HashMap<u64, Option<u64>>,
 ) -> Result<u64, BoltError> {
     let is_moved = match targets.remove(&number) {
-        Some(Some(new)) => return Ok(new),
+        Some(Some(new_number)) => return Ok(new_number),
         None if targets.is_empty() => return Ok(number),
-        found => found.is_some(),
+        target => target.is_some(),
     };
     let page = txn.read(number)?;
     let mut children = Vec::new();
-    while let Some(first) = keys.first().filter(|_| !page.is_leaf) {
-        let index = page.child_index(first);
+    while let Some(first_key) = keys.first().filter(|_| !page.is_leaf) {
+        let index = page.child_index(first_key);
         let child_keys;
         (child_keys, keys) =
             keys.split_at(keys.partition_point(|key| page.child_index(key) == index));

@@ -55,17 +55,17 @@ pub(super) fn assess(page: &Page, page_size: usize) -> Trust {
 
 fn starts_with_header(page: &[u8]) -> bool {
     let number = u64_at(page, 0);
-    let kind = u16_at(page, 8);
+    let flags = u16_at(page, 8);
     let overflow = u32_at(page, 12);
     number.is_some_and(|number| number >> 32 == 0)
-        && kind.is_some_and(|kind| {
+        && flags.is_some_and(|flags| {
             [
                 BRANCH_PAGE_FLAG,
                 LEAF_PAGE_FLAG,
                 META_PAGE_FLAG,
                 FREELIST_PAGE_FLAG,
             ]
-            .contains(&kind)
+            .contains(&flags)
         })
         && overflow.is_some_and(|pages| pages >> 20 == 0)
 }

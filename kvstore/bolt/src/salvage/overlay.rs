@@ -44,8 +44,8 @@ impl Overlay {
         bucket_list: u64,
         scratch: Box<dyn Disk>,
     ) -> io::Result<Overlay> {
-        let used = (0..free.high_water()).rfind(|page| !free.is_free(*page));
-        let pages = used.map_or(0, |last| last + 1);
+        let last_used = (0..free.high_water()).rfind(|page| !free.is_free(*page));
+        let pages = last_used.map_or(0, |last| last + 1);
         let block_bytes = file.page_size;
         // Never read the old meta pages, which may be on bad sectors.
         free.release(0, free.high_water().min(2));
@@ -119,14 +119,14 @@ impl Disk for Overlay {
             let next = (changes.blocks.len() * self.block_bytes) as u64;
             let offset = changes.blocks.get(&block).copied().unwrap_or(next);
             if offset == next && range.len() < self.block_bytes {
-                let mut before = vec![0; self.block_bytes];
-                self.read_source(block, 0, &mut before)?;
+                let mut original = vec![0; self.block_bytes];
+                self.read_source(block, 0, &mut original)?;
                 self.scratch
-                    .write(offset, &before)
+                    .write(offset, &original)
                     .map_err(non_retryable_error)?;
             }
-            let written = self.scratch.write(offset + block_offset, &bytes[range]);
-            written.map_err(non_retryable_error)?;
+            let result = self.scratch.write(offset + block_offset, &bytes[range]);
+            result.map_err(non_retryable_error)?;
             changes.blocks.insert(block, offset);
         }
         changes.len = changes.len.max(file_offset + bytes.len() as u64);

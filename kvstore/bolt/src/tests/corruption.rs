@@ -1,17 +1,17 @@
-//! A file with a single corruption is rejected, unless the older meta page can replace a torn one.
+//! A file with one corrupted field is rejected, except that a torn meta page falls back to the older one.
 
 use super::*;
 
 #[test]
 fn the_older_meta_page_is_used_when_the_newer_is_torn() {
     let file = open(ETCD_3_4_DB).unwrap();
-    let newer = (file.state().txid % 2) as usize;
+    let newer_meta_page = (file.state().txid % 2) as usize;
     let mut torn = ETCD_3_4_DB.to_vec();
-    torn[newer * 4096 + 16 + 20] ^= 1;
+    torn[newer_meta_page * 4096 + 16 + 20] ^= 1;
     let older = open(&torn).unwrap();
     assert_eq!(older.state().txid + 1, file.state().txid);
     let mut both_torn = torn;
-    both_torn[(1 - newer) * 4096 + 16 + 60] ^= 1;
+    both_torn[(1 - newer_meta_page) * 4096 + 16 + 60] ^= 1;
     assert!(matches!(open(&both_torn), Err(BoltError::NoMeta)));
 }
 
@@ -34,11 +34,11 @@ fn bad_page_graphs_are_rejected() {
         .chunks(4096)
         .position(|page| u16_at(page, 8) == Some(BRANCH_PAGE_FLAG))
         .unwrap();
-    let child = branch * 4096 + PAGE_HEADER_SIZE + 8;
+    let child_offset = branch * 4096 + PAGE_HEADER_SIZE + 8;
     // The second child becomes the branch itself, a missing page, or a page of another child.
     for target_page in [branch as u64, 0, 1, 1 << 40, u64::MAX, 2, 5] {
         let mut bad = good.clone();
-        bad[child + ELEMENT_SIZE..][..8].copy_from_slice(&target_page.to_le_bytes());
+        bad[child_offset + ELEMENT_SIZE..][..8].copy_from_slice(&target_page.to_le_bytes());
         assert!(
             matches!(read_all(&bad), Err(BoltError::Damaged { .. })),
             "{target_page}"
@@ -104,12 +104,12 @@ fn branch_keys_that_do_not_match_their_child_are_rejected() {
         .unwrap()
         + 2;
     let pos = u32_at(&good, branch * 4096 + PAGE_HEADER_SIZE + ELEMENT_SIZE).unwrap() as usize;
-    let key = branch * 4096 + PAGE_HEADER_SIZE + ELEMENT_SIZE + pos;
-    let first = u64::from_be_bytes(bytes_at(&good, key).unwrap());
-    // A lookup would search the wrong child.
-    for wrong_key in [first - 1, first + 1] {
+    let key_offset = branch * 4096 + PAGE_HEADER_SIZE + ELEMENT_SIZE + pos;
+    let first_key = u64::from_be_bytes(bytes_at(&good, key_offset).unwrap());
+    // With the wrong key in the branch, a lookup would search the wrong child.
+    for wrong_key in [first_key - 1, first_key + 1] {
         let mut bad = good.clone();
-        bad[key..key + 8].copy_from_slice(&wrong_key.to_be_bytes());
+        bad[key_offset..key_offset + 8].copy_from_slice(&wrong_key.to_be_bytes());
         assert!(
             matches!(read_all(&bad), Err(BoltError::Damaged { .. })),
             "{wrong_key}"

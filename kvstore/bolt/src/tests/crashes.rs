@@ -18,16 +18,20 @@ type Rows = BTreeMap<(usize, Vec<u8>), Vec<u8>>;
 type RandomChange = (usize, Vec<u8>, Option<Vec<u8>>);
 
 /// Generates a batch that resembles the store's: appended rows, some deletes, and overwrites of small rows.
-fn random_batch(random: &mut SmallRng, rows: &Rows, next: &mut u64) -> Vec<RandomChange> {
+fn random_batch(random: &mut SmallRng, rows: &Rows, next_key: &mut u64) -> Vec<RandomChange> {
     let mut batch = Vec::new();
     for _ in 0..random.random_range(0..8) {
-        *next += 1;
+        *next_key += 1;
         let len = match random.random_range(0..10) {
             0 => random.random_range(0..6000),
             1..4 => random.random_range(0..900),
             _ => random.random_range(0..60),
         };
-        batch.push((0, next.to_be_bytes().to_vec(), Some(vec![*next as u8; len])));
+        batch.push((
+            0,
+            next_key.to_be_bytes().to_vec(),
+            Some(vec![*next_key as u8; len]),
+        ));
     }
     let delete_probability = random.random_range(0.0..0.4);
     let deletes = rows
@@ -43,7 +47,7 @@ fn random_batch(random: &mut SmallRng, rows: &Rows, next: &mut u64) -> Vec<Rando
     batch.push((
         1,
         b"consistent_index".to_vec(),
-        Some(next.to_be_bytes().to_vec()),
+        Some(next_key.to_be_bytes().to_vec()),
     ));
     for _ in 0..random.random_range(0..4) {
         let key = vec![b'k'; random.random_range(1..200)];
@@ -75,12 +79,14 @@ fn commit(database: &Database, batch: &[RandomChange]) -> Result<(), BoltError> 
 
 fn by_bucket(batch: &[RandomChange]) -> Vec<BucketChanges<'_>> {
     // If a row changes twice, the later change wins.
-    let last: BTreeMap<_, _> = batch
+    let latest_changes: BTreeMap<_, _> = batch
         .iter()
         .map(|(bucket, key, value)| ((*bucket, &key[..]), value.as_deref()))
         .collect();
-    let changes = |wanted: usize| {
-        let bucket_changes = last.iter().filter(|((bucket, _), _)| *bucket == wanted);
+    let changes = |target_bucket: usize| {
+        let bucket_changes = latest_changes
+            .iter()
+            .filter(|((bucket, _), _)| *bucket == target_bucket);
         bucket_changes
             .map(|(&(_, key), value)| Change {
                 key,
@@ -121,7 +127,7 @@ fn run_crash_cycles(seed: u64, page_size: usize, skips_syncs: bool) -> Result<Fa
         disk_full: 0,
     };
     let mut rows = Rows::new();
-    let mut next = 0;
+    let mut next_key = 0;
     let mut disk = SimulatedDisk::new(seed << 8, Vec::new());
     database::create(&disk, page_size).unwrap();
     // The state after a commit that failed; it may or may not be on the disk.
@@ -132,13 +138,13 @@ fn run_crash_cycles(seed: u64, page_size: usize, skips_syncs: bool) -> Result<Fa
         if skips_syncs {
             disk.skip_every_other_sync();
         }
-        let found = read_rows(&database.view());
-        if indeterminate.take().is_some_and(|after| after == found) {
-            rows = found;
-        } else if found != rows {
+        let actual = read_rows(&database.view());
+        if indeterminate.take().is_some_and(|after| after == actual) {
+            rows = actual;
+        } else if actual != rows {
             return Err(format!(
                 "life {cycle}: {} rows, not {}",
-                found.len(),
+                actual.len(),
                 rows.len()
             ));
         }
@@ -150,7 +156,7 @@ fn run_crash_cycles(seed: u64, page_size: usize, skips_syncs: bool) -> Result<Fa
         disk.schedule_fault(Some((random.random_range(1..25), fault)));
         let mut pinned: Vec<(FileView, Rows)> = Vec::new();
         for _ in 0..12 {
-            let batch = random_batch(&mut random, &rows, &mut next);
+            let batch = random_batch(&mut random, &rows, &mut next_key);
             let mut after = rows.clone();
             apply_to_model(&mut after, &batch);
             match commit(&database, &batch) {
@@ -187,12 +193,12 @@ fn run_crash_cycles(seed: u64, page_size: usize, skips_syncs: bool) -> Result<Fa
         }
         counts.crashes += 1;
         // The next process may rely on everything it can read, even if the power fails later.
-        let killed = if random.random_bool(0.4) {
+        let disk_after_kill = if random.random_bool(0.4) {
             disk.kill()
         } else {
             None
         };
-        disk = killed.unwrap_or_else(|| {
+        disk = disk_after_kill.unwrap_or_else(|| {
             SimulatedDisk::new(seed << 8 | cycle, disk.content_after_power_loss())
         });
     }
@@ -200,7 +206,7 @@ fn run_crash_cycles(seed: u64, page_size: usize, skips_syncs: bool) -> Result<Fa
 }
 
 #[test]
-fn a_crash_leaves_the_state_before_a_batch_or_after_it() {
+fn commits_are_atomic_across_crashes() {
     let mut total = FaultCounts {
         crashes: 0,
         errors: 0,
@@ -224,7 +230,7 @@ fn a_crash_leaves_the_state_before_a_batch_or_after_it() {
 }
 
 #[test]
-fn the_first_sync_of_a_commit_is_necessary() {
-    let broken = (0..20).filter(|seed| run_crash_cycles(*seed, 4096, true).is_err());
-    assert!(broken.count() > 10);
+fn skipping_the_first_sync_of_a_commit_breaks_crash_safety() {
+    let failing_seeds = (0..20).filter(|seed| run_crash_cycles(*seed, 4096, true).is_err());
+    assert!(failing_seeds.count() > 10);
 }

@@ -52,7 +52,7 @@ fn rows_after_reopen(content: &[u8]) -> Rows {
 }
 
 #[test]
-fn deletes_leave_full_pages_and_free_space() {
+fn deletes_repack_leaves_and_freed_pages_are_reused() {
     let (disk, database) = open_simulated(Vec::new());
     for batch in 0..20 {
         put(
@@ -131,7 +131,7 @@ fn defragmentation_preserves_rows_and_shrinks_the_file_during_reads_and_writes()
 }
 
 #[test]
-fn a_defragmentation_frees_what_the_last_commit_has_deleted() {
+fn defragmentation_reclaims_pages_freed_by_the_last_commit() {
     let (_, database) = open_simulated(Vec::new());
     put(&database, (0..100).map(|key| (key, 100_000)));
     delete(&database, 0..100);
@@ -170,13 +170,13 @@ fn files_written_by_etcd_accept_further_commits() {
         for _ in 0..5 {
             put(&database, [(1 << 31, 3000)]);
         }
-        let keys = expected
+        let key_bucket = expected
             .iter_mut()
             .find(|(name, _)| name == b"key")
             .unwrap();
         let key = (1u32 << 31).to_be_bytes().to_vec();
         let value = vec![0; 3000];
-        keys.1.push((key, value));
+        key_bucket.1.push((key, value));
         assert_eq!(read_all(&disk.content()).unwrap(), expected);
         let txid = |content| open(content).unwrap().state().txid;
         assert_eq!(txid(&disk.content()), txid(file) + 5);

@@ -8,8 +8,8 @@ fn database_with_stale_pages() -> (SimulatedDisk, Database) {
     let disk = SimulatedDisk::new(1, Vec::new());
     let database = Database::with_disk(disk.clone(), 1 << 20).unwrap();
     let rows = numbered_rows(150, |row| if row % 50 == 7 { 20_000 } else { 200 });
-    let old = rows.iter().map(|(key, _)| (key.clone(), vec![0xEE; 500]));
-    for rows in [old.collect(), rows] {
+    let stale_rows = rows.iter().map(|(key, _)| (key.clone(), vec![0xEE; 500]));
+    for rows in [stale_rows.collect(), rows] {
         let changes = rows.iter().map(put).collect();
         database.commit(&[(b"key", changes)]).unwrap();
     }
@@ -53,7 +53,7 @@ fn a_lost_sector_or_page_is_detected_on_open_and_in_an_image() {
 }
 
 #[test]
-fn an_older_page_with_a_valid_checksum_is_not_sent() {
+fn reading_an_image_rejects_a_stale_page_with_a_valid_checksum() {
     let (disk, database) = database_with_stale_pages();
     let view = database.view();
     let tree::Root::Tree(root) = view.state().buckets[0].root else {
@@ -83,8 +83,8 @@ fn pages_with_a_checksum_and_without_a_gap_are_read_and_checked() {
         *checksum = crc32c::crc32c(content).to_le_bytes();
     });
     assert_eq!(read_all(&file).unwrap(), expected);
-    let value = file.windows(100).position(|bytes| bytes == [7; 100]);
-    file[value.unwrap() + 50] ^= 1;
+    let value_offset = file.windows(100).position(|bytes| bytes == [7; 100]);
+    file[value_offset.unwrap() + 50] ^= 1;
     assert!(matches!(open(&file), Err(BoltError::Damaged { .. })));
 }
 

@@ -10,17 +10,19 @@ const PAGE_SIZE: usize = 4096;
 
 /// One to three ranges from which value lengths are sampled.
 #[derive(Debug)]
-pub(crate) struct Mix(Vec<RangeInclusive<usize>>);
+pub(crate) struct SizeMix(Vec<RangeInclusive<usize>>);
 
-impl Mix {
-    pub(crate) fn draw(random: &mut impl Rng) -> Mix {
+impl SizeMix {
+    pub(crate) fn generate(random: &mut impl Rng) -> SizeMix {
         let range_count = random.random_range(1..=3);
-        Mix((0..range_count)
-            .map(|_| random_length_range(random))
-            .collect())
+        SizeMix(
+            (0..range_count)
+                .map(|_| random_length_range(random))
+                .collect(),
+        )
     }
 
-    pub(crate) fn length(&self, random: &mut impl Rng) -> usize {
+    pub(crate) fn sample_length(&self, random: &mut impl Rng) -> usize {
         let range = &self.0[random.random_range(0..self.0.len())];
         random.random_range(range.clone())
     }

@@ -118,17 +118,20 @@ fn an_aged_file_is_prefetched_and_read_once() {
     for (lengths, count) in [(1200..1201, 12_000), (0..30_000, 1000)] {
         let database = empty_database();
         let mut random = SmallRng::seed_from_u64(1);
-        let mut live = Vec::new();
-        let mut next = 0;
+        let mut live_keys = Vec::new();
+        let mut next_key = 0;
         for _ in 0..8 {
-            let new = next..next + count - live.len() as u32;
-            next = new.end;
-            live.extend(new.clone());
+            let new_keys = next_key..next_key + count - live_keys.len() as u32;
+            next_key = new_keys.end;
+            live_keys.extend(new_keys.clone());
             put(
                 &database,
-                new.map(|key| (key, random.random_range(lengths.clone()))),
+                new_keys.map(|key| (key, random.random_range(lengths.clone()))),
             );
-            delete(&database, live.extract_if(.., |_| random.random_bool(0.04)));
+            delete(
+                &database,
+                live_keys.extract_if(.., |_| random.random_bool(0.04)),
+            );
         }
         let (visited, stats) = open_cold(&read_image(&database.view()), b"key", None).unwrap();
         assert!(visited == rows(&database.view()));
@@ -169,7 +172,7 @@ fn a_bad_sector_only_matters_in_a_page_that_is_in_use() {
 fn opening_leaves_the_cache_empty() {
     let database = empty_database();
     put(&database, (0..1000).map(|key| (key, 4000)));
-    let opened =
+    let reopened =
         Database::with_disk(MemoryDisk::new(read_image(&database.view())), 64 << 20).unwrap();
-    assert!((0..opened.size() / PAGE_SIZE).all(|page| opened.file.cache.get(page).is_none()));
+    assert!((0..reopened.size() / PAGE_SIZE).all(|page| reopened.file.cache.get(page).is_none()));
 }

@@ -34,7 +34,7 @@ type Prefetched = Arc<parking_lot::Mutex<Vec<u64>>>;
 
 /// The reads that an operation made.
 #[derive(Debug, PartialEq)]
-struct Cost {
+struct ReadCost {
     reads: usize,
     bytes: usize,
 }
@@ -52,11 +52,11 @@ impl CountingDisk {
         )
     }
 
-    fn cost(&self, work: impl FnOnce()) -> Cost {
+    fn measure_reads(&self, work: impl FnOnce()) -> ReadCost {
         let (_, reads, bytes) = &*self.0;
         let before = (reads.load(Relaxed), bytes.load(Relaxed));
         work();
-        Cost {
+        ReadCost {
             reads: reads.load(Relaxed) - before.0,
             bytes: bytes.load(Relaxed) - before.1,
         }
@@ -103,17 +103,20 @@ fn expected_value((key, length): (u32, usize)) -> Vec<u8> {
     vec![key as u8; length]
 }
 
-/// Looks up rows together, and checks their values.
-fn list(view: &FileView, wanted: &[(u32, usize)]) -> Result<(), BoltError> {
-    let keys: Vec<_> = wanted.iter().map(|(key, _)| key.to_be_bytes()).collect();
+/// Looks up the rows in a single `get_each` call, and checks their values.
+fn list(view: &FileView, expected_rows: &[(u32, usize)]) -> Result<(), BoltError> {
+    let keys: Vec<_> = expected_rows
+        .iter()
+        .map(|(key, _)| key.to_be_bytes())
+        .collect();
     let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
     let mut next = 0;
     view.get_each(b"key", &keys, &mut |index, value| {
-        assert!(index == next && value == expected_value(wanted[index]));
+        assert!(index == next && value == expected_value(expected_rows[index]));
         next += 1;
         ControlFlow::Continue(())
     })?;
-    assert_eq!(next, wanted.len());
+    assert_eq!(next, expected_rows.len());
     Ok(())
 }
 
@@ -146,26 +149,32 @@ pub(super) fn assert_reads_are_proportional(
     case: &str,
 ) {
     let view = &database.view();
-    let leaf_max = |length: usize| (8 * length).max(4 * PAGE_SIZE);
+    let max_leaf_bytes = |length: usize| (8 * length).max(4 * PAGE_SIZE);
     // Branches may not be cached yet.
-    let branches = 3 * PAGE_SIZE;
+    let branch_bytes = 3 * PAGE_SIZE;
     // An odd step samples both sizes if they alternate.
     for &row in all_rows.iter().step_by((all_rows.len() / 16) | 1) {
         for read in [get, scan_one] {
-            let cost = disk.cost(|| read(view, row).unwrap());
-            let limit = leaf_max(row.1) + branches;
+            let cost = disk.measure_reads(|| read(view, row).unwrap());
+            let limit = max_leaf_bytes(row.1) + branch_bytes;
             assert!(cost.bytes <= limit, "{case}: {row:?}, {cost:?}");
         }
     }
-    let mut smaller = all_rows.to_vec();
-    smaller.sort_by_key(|row| row.1);
-    smaller.truncate(all_rows.len() / 2);
-    smaller.sort_unstable();
-    let cost = disk.cost(|| list(view, &smaller).unwrap());
-    let limit: usize = smaller.iter().map(|row| leaf_max(row.1) + PAGE_SIZE).sum();
-    assert!(cost.bytes <= limit + branches, "{case}: {cost:?}, {limit}");
+    let mut smaller_rows = all_rows.to_vec();
+    smaller_rows.sort_by_key(|row| row.1);
+    smaller_rows.truncate(all_rows.len() / 2);
+    smaller_rows.sort_unstable();
+    let cost = disk.measure_reads(|| list(view, &smaller_rows).unwrap());
+    let limit: usize = smaller_rows
+        .iter()
+        .map(|row| max_leaf_bytes(row.1) + PAGE_SIZE)
+        .sum();
+    assert!(
+        cost.bytes <= limit + branch_bytes,
+        "{case}: {cost:?}, {limit}"
+    );
 
-    let cost = disk.cost(|| assert_eq!(rows(view).len(), all_rows.len()));
+    let cost = disk.measure_reads(|| assert_eq!(rows(view).len(), all_rows.len()));
     let in_use = database.size_in_use() as usize;
     assert!(cost.bytes <= 2 * in_use, "{case}: {cost:?} of {in_use}");
 }
@@ -174,7 +183,7 @@ pub(super) fn assert_reads_are_proportional(
 /// however large they are.
 fn bbolt_style_file(all_rows: &[(u32, usize)], leaf_rows: usize) -> Vec<u8> {
     let (_, database) = CountingDisk::open(Vec::new());
-    let committed = database.transact(|txn, before| {
+    let result = database.transact(|txn, before| {
         let mut branch = Node::default();
         for rows in all_rows.chunks(leaf_rows) {
             let mut leaf = Node::default();
@@ -194,7 +203,7 @@ fn bbolt_style_file(all_rows: &[(u32, usize)], leaf_rows: usize) -> Vec<u8> {
         buckets[0].root = Root::Tree(txn.write(&branch)?);
         commit_buckets(txn, buckets).map(Some)
     });
-    committed.unwrap();
+    result.unwrap();
     without_checksums(read_image(&database.view()))
 }
 
@@ -240,12 +249,12 @@ fn small_rows_are_read_without_their_large_neighbours() {
 }
 
 #[test]
-fn a_small_row_in_a_long_leaf_takes_one_read_of_its_own_length() {
+fn reading_a_small_row_in_a_long_leaf_reads_only_its_value() {
     let all_rows = alternating([SMALL_VALUE_BYTES, 150_000], 4);
     let (disk, database) = CountingDisk::open(bbolt_style_file(&all_rows, 4));
     let view = &database.view();
     get(view, all_rows[0]).unwrap();
-    let cost = disk.cost(|| list(view, &[all_rows[0], all_rows[2], all_rows[6]]).unwrap());
+    let cost = disk.measure_reads(|| list(view, &[all_rows[0], all_rows[2], all_rows[6]]).unwrap());
     assert_eq!((cost.reads, cost.bytes), (3, 3 * SMALL_VALUE_BYTES));
 }
 
@@ -262,8 +271,8 @@ fn a_list_takes_no_more_reads_than_a_scan_of_the_same_rows() {
         let (disk, database) = CountingDisk::open(Vec::new());
         put(&database, all_rows.iter().copied());
         let view = &database.view();
-        let scan_cost = disk.cost(|| drop(rows(view)));
-        let list_cost = disk.cost(|| list(view, &all_rows).unwrap());
+        let scan_cost = disk.measure_reads(|| drop(rows(view)));
+        let list_cost = disk.measure_reads(|| list(view, &all_rows).unwrap());
         assert!(
             list_cost.reads <= scan_cost.reads,
             "{list_cost:?} {scan_cost:?}"
@@ -311,7 +320,7 @@ fn a_corrupt_value_in_a_long_leaf_is_never_returned() {
         let value = expected_value((row.0, SMALL_VALUE_BYTES));
         let offset = read_image(view)
             .windows(SMALL_VALUE_BYTES)
-            .position(|offset| offset == value);
+            .position(|window| window == value);
         disk.write(offset.unwrap() as u64 + 50, &[0xff]).unwrap();
         for outcome in [get(view, row), scan_one(view, row), list(view, &[row])] {
             assert!(matches!(outcome, Err(BoltError::Damaged { .. })), "{row:?}");
@@ -320,16 +329,16 @@ fn a_corrupt_value_in_a_long_leaf_is_never_returned() {
 }
 
 #[test]
-fn an_outline_does_not_outlive_its_leaf() {
+fn a_cached_outline_is_evicted_when_its_leaf_is_freed() {
     let (_, database) = CountingDisk::open(Vec::new());
     // Leaves with and without an outline alternately occupy the same pages.
     for round in 0..40 {
-        let first = if round % 3 == 0 {
+        let first_len = if round % 3 == 0 {
             20_000
         } else {
             SMALL_VALUE_BYTES
         };
-        let all_rows = [(1, first + round), (2, 40_000 - first)];
+        let all_rows = [(1, first_len + round), (2, 40_000 - first_len)];
         put(&database, all_rows);
         for row in all_rows {
             get(&database.view(), row).unwrap();
@@ -338,16 +347,18 @@ fn an_outline_does_not_outlive_its_leaf() {
 }
 
 #[test]
-fn a_prefetch_covers_the_leaves_of_its_keys_without_waiting_for_them() {
+fn prefetch_hints_the_leaves_of_all_keys_without_blocking_on_reads() {
     let (disk, database) = CountingDisk::open(Vec::new());
     put(&database, (0..20_000).map(|key| (key, SMALL_VALUE_BYTES)));
     let view = database.view();
-    let wanted = (0..20_000).step_by(200);
-    let keys: Vec<_> = wanted.clone().map(u32::to_be_bytes).collect();
+    let key_numbers = (0..20_000).step_by(200);
+    let keys: Vec<_> = key_numbers.clone().map(u32::to_be_bytes).collect();
     let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
-    let cost = disk.cost(|| view.prefetch(b"key", &keys).unwrap());
+    let cost = disk.measure_reads(|| view.prefetch(b"key", &keys).unwrap());
     assert!(cost.reads < 10, "{cost:?}");
-    let cost = disk.cost(|| wanted.for_each(|key| get(&view, (key, SMALL_VALUE_BYTES)).unwrap()));
+    let cost = disk.measure_reads(|| {
+        key_numbers.for_each(|key| get(&view, (key, SMALL_VALUE_BYTES)).unwrap())
+    });
     assert_eq!(cost.reads, 0);
 }
 
@@ -365,12 +376,20 @@ fn scattered_deletes_rewrite_few_of_their_neighbours() {
         let (disk, database) = CountingDisk::open(Vec::new());
         put(&database, (0..3000).map(|key| (key, length)));
         let size = database.size() as usize;
-        let read = disk.cost(|| delete(&database, (0..3000).step_by(50))).bytes;
+        let bytes_read = disk
+            .measure_reads(|| delete(&database, (0..3000).step_by(50)))
+            .bytes;
         // The file has no free pages, so it grows by what is written.
-        let written = database.size() as usize - size;
-        let branches = size / 100 + 3 * PAGE_SIZE;
-        let limit = 60 * leaf_pages * PAGE_SIZE + branches;
-        assert!(read.max(written) <= limit, "{length}: {read}, {written}");
-        assert!(read <= size * 3 / 10, "{length}: {read} of {size}");
+        let bytes_written = database.size() as usize - size;
+        let branch_bytes = size / 100 + 3 * PAGE_SIZE;
+        let limit = 60 * leaf_pages * PAGE_SIZE + branch_bytes;
+        assert!(
+            bytes_read.max(bytes_written) <= limit,
+            "{length}: {bytes_read}, {bytes_written}"
+        );
+        assert!(
+            bytes_read <= size * 3 / 10,
+            "{length}: {bytes_read} of {size}"
+        );
     }
 }

@@ -109,13 +109,13 @@ impl SimulatedDisk {
         let state = &mut *self.lock();
         let mut content = state.durable.clone();
         if !state.lengths.is_empty() {
-            let len = state.random.random_range(0..=state.lengths.len());
-            let len = state.lengths.get(len).copied().unwrap_or(content.len());
+            let index = state.random.random_range(0..=state.lengths.len());
+            let len = state.lengths.get(index).copied().unwrap_or(content.len());
             content.resize(len, 0);
         }
         for (sector, versions) in &state.versions {
-            let version = state.random.random_range(0..=versions.len());
-            if let Some(version) = versions.get(version)
+            let index = state.random.random_range(0..=versions.len());
+            if let Some(version) = versions.get(index)
                 && let Some(target) =
                     content.get_mut(sector * SECTOR_SIZE..(sector + 1) * SECTOR_SIZE)
             {

@@ -5,7 +5,7 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 
 use super::{
     engine::{delete, put, rows},
-    mixes::Mix,
+    mixes::SizeMix,
     open, read_image,
     reads::{CountingDisk, assert_reads_are_proportional},
 };
@@ -22,14 +22,14 @@ fn bbolt_leaf_bytes(lengths: impl Iterator<Item = usize>) -> u64 {
     let mut pages = 0;
     let mut rows = 0;
     let mut bytes = PAGE_HEADER_SIZE;
-    for row in lengths.map(|length| ELEMENT_SIZE + KEY_BYTES + length) {
-        if rows >= 2 && bytes + row > PAGE_SIZE * 9 / 10 {
+    for row_bytes in lengths.map(|length| ELEMENT_SIZE + KEY_BYTES + length) {
+        if rows >= 2 && bytes + row_bytes > PAGE_SIZE * 9 / 10 {
             pages = pages + bytes.div_ceil(PAGE_SIZE);
             rows = 0;
             bytes = PAGE_HEADER_SIZE;
         }
         rows = rows + 1;
-        bytes = bytes + row;
+        bytes = bytes + row_bytes;
     }
     ((pages + bytes.div_ceil(PAGE_SIZE)) * PAGE_SIZE) as u64
 }
@@ -74,13 +74,13 @@ fn any_size_mix_is_stored_and_defragmented_as_compactly_as_in_bbolt() {
     let seeds = std::env::var("SEEDS").map_or(30, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {
         let mut random = SmallRng::seed_from_u64(seed);
-        let mix = Mix::draw(&mut random);
+        let mix = SizeMix::generate(&mut random);
         let (disk, database) = CountingDisk::open(Vec::new());
         let case = format!("seed {seed}, {mix:?}");
         let mut all_rows = Vec::new();
         let mut bytes = 0;
         while bytes < TOTAL_VALUE_BYTES && all_rows.len() < 20_000 {
-            let length = mix.length(&mut random);
+            let length = mix.sample_length(&mut random);
             all_rows.push((all_rows.len() as u32, length));
             bytes += length;
         }
@@ -136,9 +136,9 @@ fn free_runs_too_short_for_the_last_rows_are_merged_within_the_limit() {
 }
 
 #[test]
-fn rows_that_each_have_a_leaf_are_packed_in_a_full_file() {
+fn single_row_leaves_are_repacked_in_a_nearly_full_file() {
     let database = empty_database();
-    // Each of these rows fills three pages, until it becomes shorter.
+    // Each of these rows fills three pages, and is then overwritten with a shorter value.
     put(&database, (0..900).map(|key| (key, 12_200)));
     let mut keys = Vec::from_iter(0..900);
     keys.sort_by_key(|key| key * 7919 % 900);
@@ -158,11 +158,14 @@ fn rows_that_each_have_a_leaf_are_packed_in_a_full_file() {
 fn scattered_deletes_do_not_leave_a_page_for_each_row() {
     let database = empty_database();
     let mut random = SmallRng::seed_from_u64(1);
-    let mut live: Vec<u32> = (0..3000).collect();
-    put(&database, live.iter().map(|key| (*key, 1250)));
-    while live.len() > 1000 {
-        delete(&database, live.extract_if(.., |_| random.random_bool(0.02)));
-        assert_near_bbolt(database.size_in_use(), live.iter().map(|_| 1250), "");
+    let mut live_keys: Vec<u32> = (0..3000).collect();
+    put(&database, live_keys.iter().map(|key| (*key, 1250)));
+    while live_keys.len() > 1000 {
+        delete(
+            &database,
+            live_keys.extract_if(.., |_| random.random_bool(0.02)),
+        );
+        assert_near_bbolt(database.size_in_use(), live_keys.iter().map(|_| 1250), "");
     }
 }
 
@@ -180,10 +183,13 @@ fn defragmentation_packs_densely_and_deletes_do_not_undo_it() {
         Defragmentation::waiting_for_readers().with_limit(limit),
         "",
     );
-    let packed = database.size_in_use();
-    assert!(packed < dense_size * 105 / 100, "{packed} of {dense_size}");
+    let packed_size = database.size_in_use();
+    assert!(
+        packed_size < dense_size * 105 / 100,
+        "{packed_size} of {dense_size}"
+    );
     delete(&database, (0..3600).step_by(50));
-    assert!(database.size_in_use() <= packed);
+    assert!(database.size_in_use() <= packed_size);
 }
 
 #[test]
@@ -204,7 +210,7 @@ fn a_single_row_leaf_is_not_merged_with_a_huge_sibling() {
 }
 
 #[test]
-fn new_rows_are_packed_densely_from_half_of_the_quota() {
+fn new_rows_are_packed_densely_once_half_the_quota_is_used() {
     let database = empty_database();
     database.set_quota(Some(800 * PAGE_SIZE as u64));
     for (keys, expected) in [(0..1800, 450..460), (1800..3600, 400..410)] {

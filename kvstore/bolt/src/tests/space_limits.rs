@@ -6,7 +6,7 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 
 use super::{
     engine::{delete, open_simulated, put, rows},
-    mixes::Mix,
+    mixes::SizeMix,
     open,
     simulated::{Fault, SimulatedDisk},
 };
@@ -62,13 +62,13 @@ fn defragmentation_erases_deleted_rows_during_concurrent_writes() {
 fn defragmentation_preserves_all_rows_during_writes_of_mixed_sizes() {
     for seed in 0..12 {
         let mut random = SmallRng::seed_from_u64(seed);
-        let mix = Mix::draw(&mut random);
+        let mix = SizeMix::generate(&mut random);
         let (disk, database) = fragmented_database(&mut random);
         let mut expected = BTreeMap::from_iter(rows(&database.view()));
         let mut progress = Defragmentation::waiting_for_readers().with_limit(database.size());
         while !database.defragment(&mut progress).unwrap() {
             let key: u32 = random.random_range(0..400);
-            let length = mix.length(&mut random) % 200_000;
+            let length = mix.sample_length(&mut random) % 200_000;
             if random.random() {
                 put(&database, [(key, length)]);
                 expected.insert(key.to_be_bytes().into(), vec![key as u8; length]);
@@ -77,8 +77,8 @@ fn defragmentation_preserves_all_rows_during_writes_of_mixed_sizes() {
                 expected.remove(&key.to_be_bytes()[..]);
             }
         }
-        let found = rows(&open(&disk.content()).unwrap());
-        assert!(found == Vec::from_iter(expected), "seed {seed}");
+        let actual = rows(&open(&disk.content()).unwrap());
+        assert!(actual == Vec::from_iter(expected), "seed {seed}");
     }
 }
 
@@ -88,7 +88,7 @@ fn a_power_loss_during_a_defragmentation_changes_no_row() {
     put(&database, (0..300).map(|key| (key, 700)));
     delete(&database, (0..300).filter(|key| key % 40 < 25));
     lose_power_at_each_disk_operation(&disk, &database);
-    // No hole is long enough for the last row, so the pages slide.
+    // No free run is long enough for the last row, so defragmentation has to slide the pages.
     let (disk, database) = open_simulated(Vec::new());
     put(&database, (0..24).map(|key| (key, 20_000)));
     put(&database, [(24, 250_000)]);
@@ -165,7 +165,7 @@ fn deletes_are_rejected_if_they_would_use_up_the_space_below_the_limit() {
     let (_, database) = open_simulated(Vec::new());
     put(&database, (0..20_000).map(|key| (key, 200)));
     let limit = database.size() * 11 / 10;
-    // One row of ten is deleted, so each leaf is copied.
+    // Every tenth row is deleted, so every leaf is copied.
     let delete_every_tenth = |tens: Range<u32>| {
         let keys: Vec<_> = tens.map(|ten| (ten * 10).to_be_bytes()).collect();
         let edit = Edit::Delete;
@@ -176,11 +176,11 @@ fn deletes_are_rejected_if_they_would_use_up_the_space_below_the_limit() {
     assert_eq!(rows(&database.view()).len(), 20_000);
     let mut view = Some(database.view());
     let mut has_waited = false;
-    for from in (0..2000).step_by(10) {
-        if delete_every_tenth(from..from + 10) == CommitOutcome::Held {
+    for start in (0..2000).step_by(10) {
+        if delete_every_tenth(start..start + 10) == CommitOutcome::Held {
             has_waited = view.take().is_some();
             assert_eq!(
-                delete_every_tenth(from..from + 10),
+                delete_every_tenth(start..start + 10),
                 CommitOutcome::Committed
             );
         }

@@ -40,15 +40,15 @@ fn assert_reads(view: &FileView, expected: &Rows, random: &mut SmallRng) {
     assert!(found == expected[first..=last]);
     assert!(view.get(b"key", from).unwrap().unwrap() == *value);
 
-    let wanted: Vec<_> = expected[first..].iter().step_by(2).collect();
-    let keys: Vec<&[u8]> = wanted.iter().map(|(key, _)| &key[..]).collect();
+    let lookup_rows: Vec<_> = expected[first..].iter().step_by(2).collect();
+    let keys: Vec<&[u8]> = lookup_rows.iter().map(|(key, _)| &key[..]).collect();
     let mut matched = 0;
     let lookup_result = view.get_each(b"key", &keys, &mut |index, value| {
-        matched += usize::from(wanted[index].1 == value);
+        matched += usize::from(lookup_rows[index].1 == value);
         ControlFlow::Continue(())
     });
     lookup_result.unwrap();
-    assert_eq!(matched, wanted.len());
+    assert_eq!(matched, lookup_rows.len());
 
     if random.random_ratio(1, 8) {
         assert!(rows(&open(&read_image(view)).unwrap()) == *expected);
@@ -56,7 +56,7 @@ fn assert_reads(view: &FileView, expected: &Rows, random: &mut SmallRng) {
 }
 
 /// Defragments three times, opens views at random steps, and reads all of them after every step.
-fn defragment_under_views(
+fn defragment_with_open_views(
     seed: u64,
     waits_for_readers: bool,
     has_cache: bool,
@@ -68,7 +68,7 @@ fn defragment_under_views(
     let mut views: Vec<(FileView, Rows)> = Vec::new();
     for _ in 0..3 {
         put(&database, (0..KEYS).map(|key| random_row(random, key)));
-        // Key 0 always stays, so that no view is empty.
+        // Key 0 is never deleted, so that no view is empty.
         delete(&database, (1..KEYS).filter(|_| random.random_bool(0.6)));
         let mut progress = match waits_for_readers {
             true => Defragmentation::waiting_for_readers(),
@@ -98,7 +98,7 @@ fn defragment_under_views(
 /// With this seed, a view's last leaf is shorter than its neighbour, and the file is truncated right after it.
 #[test]
 fn a_scan_does_not_read_ahead_past_the_end_of_a_truncated_file() {
-    defragment_under_views(8_089_175_637_304_665_676, false, false, 0.0);
+    defragment_with_open_views(8_089_175_637_304_665_676, false, false, 0.0);
 }
 
 proptest! {
@@ -111,6 +111,6 @@ proptest! {
         has_cache: bool,
         write_probability in prop_oneof![Just(0.0), Just(0.3)],
     ) {
-        defragment_under_views(seed, waits_for_readers, has_cache, write_probability);
+        defragment_with_open_views(seed, waits_for_readers, has_cache, write_probability);
     }
 }

@@ -21,7 +21,7 @@ fn delete(key: &'static str, end: &'static str, prev_kv: bool) -> DeleteRangeReq
 }
 
 #[test]
-fn key_permissions_table() {
+fn each_request_type_requires_the_right_key_permissions() {
     use request_op::Request::*;
     let fixture = Fixture::with_auth_enabled();
     let revision = fixture.auth.revision();
@@ -129,7 +129,7 @@ fn key_permissions_table() {
 }
 
 #[test]
-fn user_identities_table() {
+fn access_depends_on_user_auth_revision_and_root_role() {
     let mut fixture = Fixture::with_auth_enabled();
     let revision = fixture.auth.revision();
     let write = || request(|r| r.put = Some(put("a", 0, false)));
@@ -165,10 +165,10 @@ fn user_identities_table() {
         ("", 0, role("r"), Err(UserEmpty)),
         ("root", revision, role("other"), Ok(())),
     ];
-    for (name, revision, request, outcome) in cases {
+    for (name, revision, request, expected) in cases {
         assert_eq!(
             fixture.check(name, revision, request.clone()),
-            outcome,
+            expected,
             "{name} {request:?}"
         );
     }
@@ -182,8 +182,8 @@ fn user_identities_table() {
         revoke_role("x", "r"),
         role_add("x"),
         role_delete("x"),
-        grant("r", "a", "", Type::Read),
-        revoke("r", "a", ""),
+        grant_permission("r", "a", "", Type::Read),
+        revoke_permission("r", "a", ""),
         list(),
         request(|r| r.auth_role_list = Some(AuthRoleListRequest {})),
         request(|r| r.auth_status = Some(AuthStatusRequest {})),
@@ -218,9 +218,9 @@ fn permissions_reflect_every_change_but_an_earlier_clone_does_not() {
             .is_ok()
     };
     assert!(can_read(&fixture.auth));
-    fixture.apply_ok(revoke("r", "b", ""));
+    fixture.apply_ok(revoke_permission("r", "b", ""));
     assert!(!can_read(&fixture.auth) && can_read(&before));
-    fixture.apply_ok(grant("r", "b", "", Type::Read));
+    fixture.apply_ok(grant_permission("r", "b", "", Type::Read));
     assert!(can_read(&fixture.auth) && can_read(&fixture.reloaded()));
     fixture.apply_ok(revoke_role("u", "r"));
     assert!(!can_read(&fixture.auth));
@@ -240,17 +240,20 @@ fn lease_access_requires_permission_on_all_attached_keys() {
         fixture.auth.check_keys(user, access, keys.iter())
     };
     let u = identity("u", revision);
-    for (access, keys, outcome) in [
+    for (access, keys, expected) in [
         (Access::Read, &["b"][..], Ok(())),
         (Access::Read, &["b", "a"], Err(PermissionDenied)),
         (Access::Write, &["a", "b"], Ok(())),
         (Access::Write, &["a", "c"], Err(PermissionDenied)),
         (Access::Write, &[], Ok(())),
     ] {
-        assert_eq!(check(&u, access, keys), outcome, "{access:?} {keys:?}");
+        assert_eq!(check(&u, access, keys), expected, "{access:?} {keys:?}");
     }
-    let old = identity("u", revision - 1);
-    assert_eq!(check(&old, Access::Read, &["b"]), Err(AuthOldRevision));
+    let stale_user = identity("u", revision - 1);
+    assert_eq!(
+        check(&stale_user, Access::Read, &["b"]),
+        Err(AuthOldRevision)
+    );
     let root = identity("root", revision - 1);
     assert_eq!(check(&root, Access::Read, &["x"]), Ok(()));
 }

@@ -4,7 +4,7 @@ use super::*;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Returns a backlog with one pending change, which only a request can make due within the test.
+/// Returns a backlog with one pending change. The flush interval is so long that it is only committed on request.
 fn backlog_with_pending_change() -> Backlog {
     let backlog = Backlog::new(&StoreConfig {
         flush_interval: 10 * HOUR,
@@ -60,7 +60,7 @@ fn operations_that_need_the_backend_file_request_a_commit() {
 }
 
 #[test]
-fn the_thread_stops_once_nothing_is_pending() {
+fn the_flush_thread_stops_after_close_once_nothing_is_pending() {
     let backlog = backlog_with_pending_change();
     backlog.close(false);
     let next = || backlog.next_work(Instant::now());

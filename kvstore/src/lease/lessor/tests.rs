@@ -110,12 +110,12 @@ fn a_follower_neither_revokes_nor_renews_leases() {
     assert_eq!(follower.renew(7), Renewal::NotPrimary);
     assert!(follower.at_ms(3_600_000).expired().is_empty());
     assert!(follower.checkpoints().is_empty());
-    let mut deposed = TestLessor::leader(true, &[(7, 400, 0)]);
-    deposed.lessor.demote();
-    assert_eq!(deposed.renew(7), Renewal::NotPrimary);
-    assert!(deposed.at_ms(3_600_000).expired().is_empty());
-    assert!(deposed.checkpoints().is_empty());
-    assert_eq!(deposed.remaining_ms(7), None);
+    let mut former_leader = TestLessor::leader(true, &[(7, 400, 0)]);
+    former_leader.lessor.demote();
+    assert_eq!(former_leader.renew(7), Renewal::NotPrimary);
+    assert!(former_leader.at_ms(3_600_000).expired().is_empty());
+    assert!(former_leader.checkpoints().is_empty());
+    assert_eq!(former_leader.remaining_ms(7), None);
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn a_new_leader_adds_an_election_timeout_to_each_remaining_ttl() {
 }
 
 #[test]
-fn an_early_leader_adds_two_election_timeouts_that_a_renewal_does_not_remove() {
+fn promote_early_extends_leases_by_two_election_timeouts_despite_renewals() {
     let mut leader = TestLessor::new(false);
     let times = LeaseTimes {
         granted_s: 5,
@@ -153,7 +153,7 @@ fn a_renewal_after_an_early_election_discards_the_spreading_delay() {
     };
     let leases = (1..=LEASES).map(|id| (id, times));
     leader.lessor.promote_early(leader.now, 2, leases);
-    // The previous leader may promise 30 s until 2 s after the election.
+    // The previous leader may acknowledge 30 s renewals until 2 s after the election.
     for (id, at_ms, remaining_ms) in [
         (LEASES, 0, 32_000),
         (LEASES, 500, 31_500),
@@ -166,8 +166,11 @@ fn a_renewal_after_an_early_election_discards_the_spreading_delay() {
         );
         assert_eq!(leader.remaining_ms(id), Some(remaining_ms));
     }
-    let unrenewed = leader.remaining_ms(LEASES - 3);
-    assert!(unrenewed > Some(48_000), "{unrenewed:?}");
+    let unrenewed_remaining_ms = leader.remaining_ms(LEASES - 3);
+    assert!(
+        unrenewed_remaining_ms > Some(48_000),
+        "{unrenewed_remaining_ms:?}"
+    );
 }
 
 #[test]
@@ -241,7 +244,7 @@ fn long_leases_are_checkpointed() {
 }
 
 #[test]
-fn lost_checkpoints_are_repeated_and_renewed_leases_need_none() {
+fn unapplied_checkpoints_are_proposed_again_and_renewed_leases_need_none() {
     let mut leader = TestLessor::leader(true, &[]);
     leader.grant(1, 900);
     leader.grant(2, 900);
@@ -266,7 +269,7 @@ fn a_checkpoint_is_reset_before_the_lease_is_renewed() {
     leader.lessor.checkpointed(leader.now, 1, 0);
     assert_eq!(leader.renew(1), Renewal::Renewed { ttl_s: 900 });
     assert_eq!(leader.remaining_ms(1), Some(900_000));
-    // A proposed checkpoint counts, too: the reset must come after it in the log.
+    // A checkpoint that has only been proposed also blocks renewal, because the reset must follow it in the log.
     let mut leader = TestLessor::leader(true, &[]);
     leader.grant(1, 900);
     assert_eq!(leader.at_ms(300_000).checkpoints(), [(1, 600)]);
@@ -305,9 +308,9 @@ proptest! {
             }
             let lessor = &leader.lessor;
             let queued: BTreeSet<_> =
-                lessor.timers.iter().map(|(id, timer)| (timer.revocation, *id)).collect();
+                lessor.timers.iter().map(|(id, timer)| (timer.revoke_at, *id)).collect();
             prop_assert_eq!(&queued, &lessor.revocations);
-            let queued = lessor.timers.iter().filter_map(|(id, timer)| Some((timer.checkpoint?, *id)));
+            let queued = lessor.timers.iter().filter_map(|(id, timer)| Some((timer.checkpoint_at?, *id)));
             prop_assert_eq!(&queued.collect::<BTreeSet<_>>(), &lessor.due_checkpoints);
         }
         leader.at_ms(ms + 2_000_000);

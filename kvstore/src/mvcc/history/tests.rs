@@ -9,9 +9,9 @@ fn rev(main: i64) -> Revision {
 /// put 2, put 4, delete 6, put 8, delete 10.
 fn sample() -> History {
     let mut history = History::created(rev(2), RowShape::default());
-    history.put(rev(4), any_row);
+    history.put(rev(4), placeholder_shape);
     history.delete(rev(6));
-    history.put(rev(8), any_row);
+    history.put(rev(8), placeholder_shape);
     history.delete(rev(10));
     history
 }
@@ -25,7 +25,7 @@ fn history_fits_in_32_bytes() {
 fn generations_count_versions_from_one() {
     let mut history = History::created(rev(2), RowShape::default());
     assert_eq!(
-        history.put(rev(3), any_row),
+        history.put(rev(3), placeholder_shape),
         Generation {
             create: 2,
             version: 2
@@ -35,14 +35,14 @@ fn generations_count_versions_from_one() {
     assert!(!history.delete(rev(5)));
     assert!(!history.is_alive());
     assert_eq!(
-        history.put(rev(7), any_row),
+        history.put(rev(7), placeholder_shape),
         Generation {
             create: 7,
             version: 1
         }
     );
     assert_eq!(
-        history.put(rev(8), any_row),
+        history.put(rev(8), placeholder_shape),
         Generation {
             create: 7,
             version: 2
@@ -84,16 +84,17 @@ fn compaction_keeps_what_is_readable_and_a_tombstone_at_its_own_revision() {
         (10, &[2, 4, 6, 8], false),
         (11, &[2, 4, 6, 8, 10], true),
     ];
-    for (compact_revision, dropped, emptied) in cases {
+    for (compact_revision, dropped, is_emptied) in cases {
         let mut history = sample();
-        let mut observed = Vec::new();
+        let mut removed_revisions = Vec::new();
         assert_eq!(
-            history.compact(*compact_revision, usize::MAX, |revision, _| observed
-                .push(revision.main)),
-            *emptied
+            history.compact(*compact_revision, usize::MAX, |revision, _| {
+                removed_revisions.push(revision.main)
+            }),
+            *is_emptied
         );
-        assert_eq!(&observed, dropped, "at {compact_revision}");
-        if !emptied {
+        assert_eq!(&removed_revisions, dropped, "at {compact_revision}");
+        if !is_emptied {
             for read_revision in *compact_revision..12 {
                 assert_eq!(
                     history.at_rev(read_revision),
@@ -121,7 +122,7 @@ fn incremental_compaction_matches_a_single_pass() {
 fn changes_in_one_transaction_are_ordered_by_sub_revision() {
     let mut history = History::created(Revision::new(5, 0), RowShape::default());
     history.delete(Revision::new(7, 0));
-    history.put(Revision::new(7, 1), any_row);
+    history.put(Revision::new(7, 1), placeholder_shape);
     assert_eq!(history.at_rev(7), Some(Revision::new(7, 1)));
     assert_eq!(history.at_rev(6), Some(Revision::new(5, 0)));
     let exists = [0, 1, 2].map(|sub| history.exists_before(Revision::new(7, sub)));
@@ -135,9 +136,9 @@ fn a_final_tombstone_is_stored_inline_and_reads_like_any_other() {
         let mut inline = History::created(rev(2), RowShape::default());
         inline.delete(deleted_at);
         assert!(matches!(inline.marks, Marks::One(_)));
-        let mut listed = inline.clone();
-        listed.materialize_final_tombstone();
-        for history in [inline, listed] {
+        let mut materialized = inline.clone();
+        materialized.materialize_final_tombstone();
+        for history in [inline, materialized] {
             assert!(!history.is_alive() && history.as_created().is_none());
             assert!(history.exists_before(deleted_at) && history.is_deleted_at(7));
             assert_eq!(history.head_before(deleted_at).unwrap().generation, None);

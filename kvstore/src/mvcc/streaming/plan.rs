@@ -53,7 +53,7 @@ fn response_tag(response: &Response) -> u8 {
 pub(super) struct Layout {
     pub parts: VecDeque<Part>,
     pub bytes: u64,
-    /// See [`Answer::counts`](super::Answer::counts).
+    /// See [`StreamedResponse::counts`](super::StreamedResponse::counts).
     pub counts: (usize, i64),
 }
 
@@ -89,7 +89,7 @@ impl Layout {
 #[derive(Default)]
 struct Records {
     layout: Layout,
-    returned: usize,
+    record_count: usize,
     more: bool,
     count: usize,
 }
@@ -141,7 +141,7 @@ impl<'p> Planner<'p> {
                 ..Default::default()
             };
             layout.append(Layout::from_encoded(rest.encode_to_vec()));
-            layout.counts = (records.returned, rest.count);
+            layout.counts = (records.record_count, rest.count);
         }
         Ok(layout)
     }
@@ -182,12 +182,12 @@ impl<'p> Planner<'p> {
 
     fn plan_in_key_order(&mut self, read: &Read, field: u8) -> Result<Records, ApplyError> {
         let mut cursor = Cursor::new(read, limit(&read.request).unwrap_or(usize::MAX));
-        let mut returned = 0;
+        let mut record_count = 0;
         let mut bytes = 0;
         let mut buffered = read.request.keys_only.then(Vec::new);
         while !cursor.is_done() {
             let batch = cursor.next_batch(self.view, BATCH_WORK)?;
-            returned += batch.records.len();
+            record_count += batch.records.len();
             for length in batch.records.iter().map(|record| batch.encoded_len(record)) {
                 bytes += length as u64;
                 self.record_bytes_max = self.record_bytes_max.max(length);
@@ -207,11 +207,11 @@ impl<'p> Planner<'p> {
                 self.buffer_budget -= buffered.len();
                 Part::Encoded(buffered.into())
             }
-            None => Part::Scanned(field, Box::new(Cursor::new(read, returned))),
+            None => Part::Scanned(field, Box::new(Cursor::new(read, record_count))),
         };
         Ok(Records {
             layout: Layout::from_part(part, bytes),
-            returned,
+            record_count,
             more: cursor.remaining == 0,
             count: cursor.count_all(self.view)?,
         })
@@ -235,7 +235,7 @@ impl<'p> Planner<'p> {
         };
         Ok(Records {
             layout,
-            returned: sorted.records.len(),
+            record_count: sorted.records.len(),
             more: sorted.more,
             count: sorted.count,
         })

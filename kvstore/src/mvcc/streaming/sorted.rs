@@ -11,7 +11,7 @@ use crate::{
     mvcc::{
         deferred::Read,
         interval::KeyInterval,
-        names::common_len,
+        packed_keys::common_prefix_len,
         range::{Order, fetch_limit, limit},
         row::extract_value,
         view::{KEY_BYTES, ReadView},
@@ -173,7 +173,7 @@ fn sort_by_value(
             continue;
         }
         let width = WINDOW_BYTES_MIN.max(TOTAL_WINDOW_BYTES / group.len());
-        let (windows, common) = read_windows(view, group, offset, width)?;
+        let (windows, common_prefix_len) = read_windows(view, group, offset, width)?;
         (group.iter_mut().zip(0..)).for_each(|(record, window)| record.rank = window);
         let window = |record: &SortEntry| &windows[record.rank as usize];
         group.sort_by(|a, b| order.apply(window(a).cmp(window(b))));
@@ -182,7 +182,7 @@ fn sort_by_value(
             if tied.len() > 1 && window(&tied[0]).len() == width {
                 ties.push((
                     run_start..run_start + tied.len(),
-                    offset + width.max(common),
+                    offset + width.max(common_prefix_len),
                 ));
             }
             run_start += tied.len();
@@ -200,16 +200,19 @@ fn read_windows(
     width: usize,
 ) -> Result<(Vec<Window>, usize), ApplyError> {
     let mut windows = vec![Box::default(); records.len()];
-    let mut common: Option<Vec<u8>> = None;
+    let mut common_prefix: Option<Vec<u8>> = None;
     let revisions = records.iter().map(|record| record.row.revision());
     view.for_each_put(revisions, false, &mut |index, row| {
         let rest = extract_value(row.as_slice())
             .get(offset..)
             .unwrap_or_default();
         windows[index] = rest[..width.min(rest.len())].into();
-        let common = common.get_or_insert_with(|| rest.to_vec());
-        common.truncate(common_len(common, rest));
+        let common_prefix = common_prefix.get_or_insert_with(|| rest.to_vec());
+        common_prefix.truncate(common_prefix_len(common_prefix, rest));
         Ok(())
     })?;
-    Ok((windows, common.map_or(0, |common| common.len())))
+    Ok((
+        windows,
+        common_prefix.map_or(0, |common_prefix| common_prefix.len()),
+    ))
 }

@@ -72,8 +72,8 @@ impl Member {
         applied.outcome
     }
 
-    /// Reads a streamed response in chunks of `size`. Applies one of the `concurrent_writes` before each of the first
-    /// steps.
+    /// Reads a streamed response in chunks of `chunk_size` bytes. Applies one of the `concurrent_writes` before each
+    /// step, until none are left.
     fn read_streamed(
         &mut self,
         deferred: &Deferred,
@@ -90,20 +90,20 @@ impl Member {
         interleave_write(self);
         let mut response = self.store.reader().stream_response(deferred).unwrap();
         let length = response.bytes_left();
-        let mut sent = Vec::new();
+        let mut encoded = Vec::new();
         while response.bytes_left() > 0 {
             interleave_write(self);
-            let before = sent.len();
+            let before = encoded.len();
             if before.is_multiple_of(2) {
-                response.read(chunk_size, &mut sent).unwrap();
-            } else if let Some(rows) = response.locate(chunk_size, &mut sent).unwrap() {
+                response.read(chunk_size, &mut encoded).unwrap();
+            } else if let Some(rows) = response.locate(chunk_size, &mut encoded).unwrap() {
                 interleave_write(self);
-                rows.copy_to(&mut sent).unwrap();
+                rows.copy_to(&mut encoded).unwrap();
             }
-            assert!(sent.len() > before);
+            assert!(encoded.len() > before);
         }
-        assert_eq!(sent.len() as u64, length);
-        sent
+        assert_eq!(encoded.len() as u64, length);
+        encoded
     }
 
     fn encode(
@@ -148,10 +148,10 @@ fn interval() -> impl Strategy<Value = (Bytes, Bytes)> {
 /// Generates values, many of which share a long prefix. Two of the large ones exceed what an entry reads without
 /// deferring.
 fn value() -> impl Strategy<Value = Bytes> {
-    let common =
+    let prefix_len =
         prop_oneof![8 => Just(0), 8 => 0..20_usize, 8 => 125..130_usize, 1 => Just(70_000)];
-    (common, vec(0..2_u8, 0..3))
-        .prop_map(|(common, suffix)| [vec![1; common], suffix].concat().into())
+    (prefix_len, vec(0..2_u8, 0..3))
+        .prop_map(|(prefix_len, suffix)| [vec![1; prefix_len], suffix].concat().into())
 }
 
 fn put() -> impl Strategy<Value = Request> {
@@ -262,8 +262,8 @@ proptest! {
         for (request, chunk_size, concurrent_writes) in &reads {
             let expected = reader.range(request);
             prop_assert!(reader.range_in_memory(request).is_none_or(|in_memory| in_memory == expected));
-            let sent = reader.defer_range(request).map(|deferred| member.read_streamed(&deferred, *chunk_size, concurrent_writes));
-            prop_assert_eq!(sent, expected.map(|expected| expected.encode_to_vec()), "{:?}", request);
+            let encoded = reader.defer_range(request).map(|deferred| member.read_streamed(&deferred, *chunk_size, concurrent_writes));
+            prop_assert_eq!(encoded, expected.map(|expected| expected.encode_to_vec()), "{:?}", request);
         }
     }
 
@@ -277,8 +277,8 @@ proptest! {
         for (request, chunk_size, concurrent_writes) in &reads {
             let expected = reader.txn_read_only(request);
             prop_assert!(reader.txn_in_memory(request).is_none_or(|in_memory| in_memory == expected));
-            let sent = reader.defer_txn(request).map(|deferred| member.read_streamed(&deferred, *chunk_size, concurrent_writes));
-            prop_assert_eq!(sent, expected.map(|expected| expected.encode_to_vec()), "{:?}", request);
+            let encoded = reader.defer_txn(request).map(|deferred| member.read_streamed(&deferred, *chunk_size, concurrent_writes));
+            prop_assert_eq!(encoded, expected.map(|expected| expected.encode_to_vec()), "{:?}", request);
         }
     }
 
@@ -297,8 +297,8 @@ proptest! {
             for request in concurrent_writes {
                 drop((immediate.apply(request), deferring.apply(request)));
             }
-            let sent = response.map(|response| deferring.encode(response, *chunk_size, &[]));
-            prop_assert_eq!(sent, expected, "{:?}", request);
+            let encoded = response.map(|response| deferring.encode(response, *chunk_size, &[]));
+            prop_assert_eq!(encoded, expected, "{:?}", request);
         }
         prop_assert_eq!(deferring.store.reader().hash_kv(0), immediate.store.reader().hash_kv(0));
     }

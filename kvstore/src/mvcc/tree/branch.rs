@@ -2,19 +2,19 @@
 //!
 //! Invariant: a child's keys are greater than or equal to the preceding separator, and less than the following one.
 
-use crate::mvcc::names::Names;
+use crate::mvcc::packed_keys::PackedKeys;
 
 /// An ordered, non-empty list of children.
 pub(super) struct Branch<T> {
     /// Separator n lies between children n and n + 1.
-    separators: Names,
+    separators: PackedKeys,
     children: Vec<T>,
 }
 
 impl<T: Default> Default for Branch<T> {
     fn default() -> Self {
         Branch {
-            separators: Names::default(),
+            separators: PackedKeys::default(),
             children: vec![T::default()],
         }
     }

@@ -17,7 +17,7 @@ use crate::{
     mvcc::{
         KeyInterval, Revision, RowKey,
         block::BLOCK_KEYS_MAX,
-        history::{Generation, PutHead, RowShape, any_row},
+        history::{Generation, PutHead, RowShape, placeholder_shape},
         index::Index,
         restore::Run,
         row::RowHead,
@@ -38,7 +38,7 @@ fn shape(at_rev: Revision, generation: Generation, has_lease: bool) -> RowShape 
 struct Model {
     keys: BTreeMap<Vec<u8>, BTreeMap<Revision, Put>>,
     /// Rows that compactions have removed.
-    dropped: BTreeSet<RowKey>,
+    dropped_rows: BTreeSet<RowKey>,
     current: i64,
     floor: i64,
 }
@@ -104,7 +104,7 @@ impl Model {
                 };
                 let is_last = position + 1 == old.len();
                 let is_retained = is_last && (put.is_some() || revision.main == at_rev);
-                if !is_retained && self.dropped.insert(row) {
+                if !is_retained && self.dropped_rows.insert(row) {
                     removed.insert(row);
                 }
             }
@@ -124,7 +124,7 @@ impl Model {
                 (row, (&key[..], *put))
             })
         });
-        rows.filter(|(row, _)| !self.dropped.contains(row))
+        rows.filter(|(row, _)| !self.dropped_rows.contains(row))
             .collect()
     }
 }
@@ -141,7 +141,7 @@ enum Step {
     Restore(usize),
 }
 
-fn name(prefix: &[u8], number: u32) -> Vec<u8> {
+fn numbered_key(prefix: &[u8], number: u32) -> Vec<u8> {
     [prefix, format!("{number:03}").as_bytes()].concat()
 }
 
@@ -155,7 +155,7 @@ fn prefix() -> impl Strategy<Value = Vec<u8>> {
 
 fn key() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
-        8 => (prefix(), 0u32..400).prop_map(|(prefix, number)| name(&prefix, number)),
+        8 => (prefix(), 0u32..400).prop_map(|(prefix, number)| numbered_key(&prefix, number)),
         1 => prefix(),
     ]
 }
@@ -214,7 +214,7 @@ fn apply_step(index: &mut Index, model: &mut Model, step: &Step) {
         }
         Step::PutMany(prefix, count, stride) => {
             for sub in 0..*count {
-                let key = name(prefix, sub * stride);
+                let key = numbered_key(prefix, sub * stride);
                 let at_rev = Revision::new(main, sub);
                 let put = index.put(&key, at_rev, |generation| shape(at_rev, generation, false));
                 assert_eq!(put, model.put(&key, at_rev, false));
@@ -236,44 +236,44 @@ fn apply_step(index: &mut Index, model: &mut Model, step: &Step) {
                 return;
             }
             assert!(index.raise_floor(at_rev));
-            let mut dropped = Vec::new();
+            let mut dropped_rows = Vec::new();
             let mut resume_key = None;
             loop {
-                let before = dropped.len();
-                resume_key = index.compact(at_rev, resume_key, *limit, &mut dropped);
-                assert!(dropped.len() - before <= *limit);
+                let before = dropped_rows.len();
+                resume_key = index.compact(at_rev, resume_key, *limit, &mut dropped_rows);
+                assert!(dropped_rows.len() - before <= *limit);
                 if resume_key.is_none() {
                     break;
                 }
             }
-            let dropped_count = dropped.len();
-            let dropped: BTreeSet<RowKey> = dropped.into_iter().collect();
-            assert_eq!(dropped.len(), dropped_count, "a row was taken twice");
-            assert_eq!(dropped, model.compact(at_rev));
+            let dropped_count = dropped_rows.len();
+            let dropped_rows: BTreeSet<RowKey> = dropped_rows.into_iter().collect();
+            assert_eq!(dropped_rows.len(), dropped_count, "a row was taken twice");
+            assert_eq!(dropped_rows, model.compact(at_rev));
         }
         Step::Restore(rows_per_run) => *index = restore_index(model, *rows_per_run),
     }
 }
 
-fn check(index: &Index, model: &Model, interval: KeyInterval<'_>, at_rev: i64) {
+fn assert_matches_model(index: &Index, model: &Model, interval: KeyInterval<'_>, at_rev: i64) {
     let keys = model.keys.keys().filter(|key| interval.contains(key));
     let expected: Vec<_> = keys
         .filter_map(|key| model.live_put(key, at_rev).map(|put| (key.clone(), put)))
         .collect();
     let mut actual = Vec::new();
-    let scanned = index.scan(interval, at_rev, |key, revision| {
+    let scan_result = index.scan(interval, at_rev, |key, revision| {
         actual.push((key.to_vec(), revision));
         ControlFlow::Continue(())
     });
-    assert_eq!(scanned, Ok(()));
+    assert_eq!(scan_result, Ok(()));
     let revisions = expected.iter().map(|(key, put)| (key.clone(), put.0));
     assert_eq!(actual, revisions.collect::<Vec<_>>());
-    let (counted, _) = counts::count(index, interval, Revision::after(at_rev));
-    assert_eq!(counted, expected.len());
+    let (key_count, _) = counts::count(index, interval, Revision::after(at_rev));
+    assert_eq!(key_count, expected.len());
     let mut position = 0;
-    let scanned = index.scan_heads(interval, Revision::after(at_rev), |key, head| {
-        let (name, (revision, generation, has_lease)) = &expected[position];
-        assert_eq!(key.to_vec(), *name);
+    let scan_result = index.scan_heads(interval, Revision::after(at_rev), |key, head| {
+        let (expected_key, (revision, generation, has_lease)) = &expected[position];
+        assert_eq!(key.to_vec(), *expected_key);
         let expected = PutHead {
             revision: *revision,
             // The generation may be unknown. If it is known, it must be right.
@@ -286,7 +286,7 @@ fn check(index: &Index, model: &Model, interval: KeyInterval<'_>, at_rev: i64) {
         position += 1;
         ControlFlow::Continue(())
     });
-    assert_eq!((scanned, position), (Ok(()), expected.len()));
+    assert_eq!((scan_result, position), (Ok(()), expected.len()));
     for (key, (revision, ..)) in expected.iter().step_by(37) {
         assert_eq!(index.lookup(key, at_rev), Ok(Some(*revision)));
     }
@@ -297,7 +297,7 @@ fn deleted_and_compacted_keys_leave_no_blocks_behind() {
     let count = (2 * SHELF_BLOCKS_MAX * BLOCK_KEYS_MAX) as u32;
     let mut tree = Tree::default();
     for key in 0..count {
-        tree.put(&key.to_be_bytes(), Revision::new(2, key), any_row);
+        tree.put(&key.to_be_bytes(), Revision::new(2, key), placeholder_shape);
     }
     assert!(tree.shelves.len() > 1);
     let mut deleted = Vec::new();
@@ -307,12 +307,12 @@ fn deleted_and_compacted_keys_leave_no_blocks_behind() {
         resume_key = tree.delete(bounds, Revision::new(3, 0), &mut deleted);
     }
     assert_eq!((deleted.len(), tree.live_keys()), (count as usize, 0));
-    let mut dropped = Vec::new();
+    let mut dropped_rows = Vec::new();
     let mut resume_key = Some(Box::default());
     while resume_key.is_some() {
-        resume_key = tree.compact(4, resume_key, usize::MAX, &mut dropped);
+        resume_key = tree.compact(4, resume_key, usize::MAX, &mut dropped_rows);
     }
-    assert_eq!(dropped.len(), 2 * count as usize);
+    assert_eq!(dropped_rows.len(), 2 * count as usize);
     let blocks = tree
         .shelves
         .children()
@@ -333,11 +333,11 @@ proptest! {
         for (step, key, end, revisions_back) in &steps {
             apply_step(&mut index, &mut model, step);
             let at_rev = (model.current - revisions_back).max(model.floor);
-            check(&index, &model, KeyInterval::new(key, end), at_rev);
+            assert_matches_model(&index, &model, KeyInterval::new(key, end), at_rev);
         }
-        let alive = model.keys.keys().filter(|key| model.live_put(key, i64::MAX - 1).is_some());
-        assert_eq!(index.live_keys(), alive.count());
-        check(&index, &model, KeyInterval::From(b""), model.floor);
-        check(&index, &model, KeyInterval::From(b""), model.current);
+        let live_keys = model.keys.keys().filter(|key| model.live_put(key, i64::MAX - 1).is_some());
+        assert_eq!(index.live_keys(), live_keys.count());
+        assert_matches_model(&index, &model, KeyInterval::From(b""), model.floor);
+        assert_matches_model(&index, &model, KeyInterval::From(b""), model.current);
     }
 }

@@ -2,7 +2,7 @@ use super::*;
 use crate::{
     backend::{Backend, memory::MemoryBackend},
     mvcc::{
-        history::any_row,
+        history::placeholder_shape,
         keyspace::{FIRST_REVISION, NEVER_COMPACTED, Restored},
         tree::Tree,
     },
@@ -19,7 +19,9 @@ fn a_view_observes_every_compaction_that_started_before_it_was_pinned() {
     let backend = MemoryBackend::default();
     let keyspace = Keyspace::new(restored, backend.view().unwrap(), 0);
     for main in 2..=20 {
-        keyspace.index.put(b"k", Revision::new(main, 0), any_row);
+        keyspace
+            .index
+            .put(b"k", Revision::new(main, 0), placeholder_shape);
     }
     keyspace.publish(20, 5);
     assert!(keyspace.index.raise_floor(5));

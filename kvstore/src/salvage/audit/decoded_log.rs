@@ -134,13 +134,13 @@ impl DecodedEntry {
 pub(super) struct DecodedLog {
     reader: Reader,
     entries: Vec<DecodedEntry>,
-    /// Number of entries in `decoded` that have been applied to the database.
-    applied: usize,
+    /// Number of `entries` that have been applied to the database.
+    applied_count: usize,
     /// Lease grants and revocations, keyed by lease ID and entry index. Each value holds whether the entry is a grant,
     /// and whether it was accepted.
     leases: BTreeMap<(i64, u64), (bool, Verdict)>,
     /// The keys that an entry may have attached to a lease.
-    leased: BTreeSet<Bytes>,
+    leased_keys: BTreeSet<Bytes>,
     /// Index of the last entry that revokes a lease whose grant is not among the decoded entries.
     last_ungranted_revoke: u64,
 }
@@ -165,10 +165,10 @@ impl DecodedLog {
         }
         let mut log = DecodedLog {
             reader: reader.clone(),
-            applied: decoded.partition_point(|entry| entry.index <= index),
+            applied_count: decoded.partition_point(|entry| entry.index <= index),
             entries: decoded,
             leases: BTreeMap::new(),
-            leased: BTreeSet::new(),
+            leased_keys: BTreeSet::new(),
             last_ungranted_revoke: 0,
         };
         log.assign_verdicts();
@@ -178,14 +178,14 @@ impl DecodedLog {
 
     /// Returns the entries that have been applied to the database.
     pub(super) fn applied(&self) -> &[DecodedEntry] {
-        &self.entries[..self.applied]
+        &self.entries[..self.applied_count]
     }
 
     fn assign_verdicts(&mut self) {
         let reader = self.reader.clone();
         let auth = self.reader.auth();
-        let disables = |entry: &DecodedEntry| matches!(entry.request, Request::AuthDisable(_));
-        let had_auth = auth.enabled() || self.applied().iter().any(disables);
+        let disables_auth = |entry: &DecodedEntry| matches!(entry.request, Request::AuthDisable(_));
+        let had_auth = auth.enabled() || self.applied().iter().any(disables_auth);
         let last_auth_change = self.last_auth_change().filter(|_| had_auth);
         let last_alarm_change = self.applied().iter().rfind(|entry| {
             matches!(&entry.request, Request::Alarm(alarm) if alarm.action() != AlarmAction::Get)
@@ -194,7 +194,7 @@ impl DecodedLog {
         let stable_since = stable_since.map(|entry| entry.index).max();
         let mut active_alarms = Alarms::default();
         let rows = &mut Batch::default();
-        for entry in &mut self.entries[..self.applied] {
+        for entry in &mut self.entries[..self.applied_count] {
             if let Request::Alarm(alarm) = &entry.request {
                 match alarm.action() {
                     AlarmAction::Activate => {
@@ -229,8 +229,8 @@ impl DecodedLog {
     }
 
     fn record_leases(&mut self) {
-        for entry in &self.entries[..self.applied] {
-            self.leased.extend(entry.leased_keys().cloned());
+        for entry in &self.entries[..self.applied_count] {
+            self.leased_keys.extend(entry.leased_keys().cloned());
             let (id, is_grant) = match &entry.request {
                 Request::LeaseGrant(grant) if grant.ttl <= TTL_MAX_S => (grant.id, true),
                 Request::LeaseRevoke(revoke) => (revoke.id, false),
@@ -274,7 +274,7 @@ impl DecodedLog {
 
     /// Returns whether a lease revocation may have deleted `key` after entry `index`.
     pub(super) fn may_expire_after(&self, key: &Bytes, index: u64) -> bool {
-        index < self.last_ungranted_revoke || self.leased.contains(key)
+        index < self.last_ungranted_revoke || self.leased_keys.contains(key)
     }
 
     /// Returns the last grant or revocation of each lease, if that request is known to have been accepted. Each item
@@ -299,7 +299,10 @@ impl DecodedLog {
     /// Returns the last entry that requests a compaction at this revision. Entries after the consistent index are
     /// searched too, because etcd may persist a compaction before it persists the entry's index.
     pub(super) fn last_compaction_at(&self, revision: i64) -> Option<u64> {
-        let compacts = |entry: &&DecodedEntry| matches!(&entry.request, Request::Compaction(request) if request.revision == revision);
-        self.entries.iter().rfind(compacts).map(|entry| entry.index)
+        let is_compaction = |entry: &&DecodedEntry| matches!(&entry.request, Request::Compaction(request) if request.revision == revision);
+        self.entries
+            .iter()
+            .rfind(is_compaction)
+            .map(|entry| entry.index)
     }
 }

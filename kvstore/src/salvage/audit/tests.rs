@@ -179,14 +179,14 @@ fn put(key: &'static str, value: &'static str, lease: i64) -> Request {
 
 /// A transaction that creates a key if it does not exist.
 fn create_if_absent(value: &'static str) -> Request {
-    let Request::Put(created) = put("created", value, 0) else {
+    let Request::Put(put_request) = put("created", value, 0) else {
         unreachable!()
     };
-    let absent = Compare {
-        key: created.key.clone(),
+    let is_absent = Compare {
+        key: put_request.key.clone(),
         ..Default::default()
     };
-    Request::Txn(request::txn_if(absent, created))
+    Request::Txn(request::txn_if(is_absent, put_request))
 }
 
 #[test]
@@ -217,11 +217,11 @@ fn a_state_missing_an_entry_has_a_mismatch() {
     {
         let mut store = store();
         let mut log = entries(&requests);
-        let mut applied = log.clone();
-        if let Some(entry) = applied.get_mut(missing_index) {
+        let mut applied_entries = log.clone();
+        if let Some(entry) = applied_entries.get_mut(missing_index) {
             entry.data = Bytes::new();
         }
-        store.apply(&applied).unwrap();
+        store.apply(&applied_entries).unwrap();
         if is_compacted {
             let revision = store.reader().revision();
             let physical = false;

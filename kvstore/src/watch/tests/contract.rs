@@ -15,7 +15,7 @@ use crate::{
 const KEYS: u8 = 6;
 
 /// Limits that are low enough for a few small events to reach them.
-const TIGHT: Limits = Limits {
+const TIGHT_LIMITS: Limits = Limits {
     queue_bytes: 900,
     total_bytes: usize::MAX,
     ordinary_bytes: usize::MAX,
@@ -93,14 +93,14 @@ type Change = (i64, u8, Option<String>);
 
 /// The events that a watcher should receive, and those that it has received.
 #[derive(Debug)]
-struct Expected {
+struct WatcherModel {
     keys: (u8, u8),
     next: i64,
     prev_kv: bool,
     received: Vec<Change>,
 }
 
-impl Expected {
+impl WatcherModel {
     fn wants(&self, change: &Change) -> bool {
         change.0 >= self.next && (self.keys.0..=self.keys.1).contains(&change.1)
     }
@@ -109,8 +109,8 @@ impl Expected {
 #[derive(Default)]
 struct Client {
     /// Create requests without a response, in order.
-    pending_creates: Vec<(WatchCreateRequest, Expected)>,
-    watchers: BTreeMap<i64, Expected>,
+    pending_creates: Vec<(WatchCreateRequest, WatcherModel)>,
+    watchers: BTreeMap<i64, WatcherModel>,
 }
 
 struct Simulation {
@@ -121,7 +121,7 @@ struct Simulation {
     live_keys: BTreeMap<u8, String>,
     revision: i64,
     compacted: i64,
-    limits_revisions: bool,
+    has_revision_limit: bool,
     streams: Vec<WatchStream>,
     clients: Vec<Client>,
 }
@@ -131,10 +131,10 @@ fn key_name(key: u8) -> String {
 }
 
 impl Simulation {
-    fn new(limits_revisions: bool) -> Simulation {
+    fn new(has_revision_limit: bool) -> Simulation {
         let fixture = Fixture::new();
-        fixture.set_limits(TIGHT);
-        if limits_revisions {
+        fixture.set_limits(TIGHT_LIMITS);
+        if has_revision_limit {
             fixture.hub.limit_revisions(REVISION_BYTES);
             // Revisions with two events are large, so watchers also have to wait for each other.
             fixture.hub.inner.registry.lock().limits.ordinary_bytes = REVISION_BYTES / 3;
@@ -148,12 +148,12 @@ impl Simulation {
             live_keys: BTreeMap::new(),
             revision: 1,
             compacted: -1,
-            limits_revisions,
+            has_revision_limit,
         }
     }
 
     /// Adds an entry to the log and to the model.
-    fn log(&mut self, entry: InternalRaftRequest, changes: Vec<(u8, bool)>) {
+    fn append_entry(&mut self, entry: InternalRaftRequest, changes: Vec<(u8, bool)>) {
         self.entries.push(entry);
         self.revision += i64::from(!changes.is_empty());
         for (key, is_put) in changes {
@@ -166,9 +166,9 @@ impl Simulation {
         }
     }
 
-    fn log_put(&mut self, key: u8) {
+    fn append_put(&mut self, key: u8) {
         let value = (self.revision + 1).to_string();
-        self.log(put(&key_name(key), &value), vec![(key, true)]);
+        self.append_entry(put(&key_name(key), &value), vec![(key, true)]);
     }
 
     fn apply_log(&mut self) {
@@ -179,14 +179,14 @@ impl Simulation {
 
     fn run_step(&mut self, step: Step) {
         match step {
-            Step::Put(key) => self.log_put(key),
+            Step::Put(key) => self.append_put(key),
             Step::Delete(first, last) => {
                 let deleted = self
                     .live_keys
                     .range(first..last.max(first))
                     .map(|(key, _)| (*key, false));
                 let deleted = deleted.collect();
-                self.log(delete(&key_name(first), &key_name(last)), deleted);
+                self.append_entry(delete(&key_name(first), &key_name(last)), deleted);
             }
             Step::Txn(key_mask) => {
                 let keys: Vec<u8> = (0..KEYS).filter(|key| key_mask >> key & 1 == 1).collect();
@@ -196,7 +196,7 @@ impl Simulation {
                     .rev()
                     .map(|key| Request::RequestPut(request::put(key_name(*key), &value)));
                 let changes = keys.iter().rev().map(|key| (*key, true)).collect();
-                self.log(txn(puts.collect()), changes);
+                self.append_entry(txn(puts.collect()), changes);
             }
             Step::Publish => self.fixture.store.publish().unwrap(),
             Step::Flush => self.fixture.store.flush().unwrap(),
@@ -204,11 +204,11 @@ impl Simulation {
                 let revision = 1 + choice.index(self.revision as usize) as i64;
                 if revision > self.compacted {
                     self.compacted = revision;
-                    self.log(compaction(revision), Vec::new());
+                    self.append_entry(compaction(revision), Vec::new());
                 }
             }
             Step::Install(extra_entries) => {
-                (0..extra_entries).for_each(|key| self.log_put(key));
+                (0..extra_entries).for_each(|key| self.append_put(key));
                 self.install();
             }
             Step::Create {
@@ -225,7 +225,7 @@ impl Simulation {
                     prev_kv,
                     ..watch(key_name(first), key_name(last.max(first) + 1), start)
                 };
-                let expected = Expected {
+                let expected = WatcherModel {
                     keys: (first, last.max(first)),
                     next: start,
                     prev_kv,
@@ -269,11 +269,11 @@ impl Simulation {
         leader.store.close().unwrap();
         if leader.index > self.fixture.index {
             let metadata = raftpb::metadata(leader.index, 1, None);
-            let installed = self
+            let install_result = self
                 .fixture
                 .store
                 .install_on(leader.backend.clone(), &metadata);
-            installed.unwrap();
+            install_result.unwrap();
             self.fixture.index = leader.index;
         }
     }
@@ -299,7 +299,7 @@ impl Simulation {
                     .history
                     .iter()
                     .filter(|change| change.0 == compact_revision - 1);
-                let was_oversized = self.limits_revisions
+                let was_oversized = self.has_revision_limit
                     && changes.count() > 3
                     && self
                         .history
@@ -313,11 +313,11 @@ impl Simulation {
             }
             Content::Progress => {
                 let is_for_all = id == NO_WATCHER;
-                let notified = client
+                let notified_watchers = client
                     .watchers
                     .iter()
                     .filter(|(other, _)| is_for_all || **other == id);
-                for (id, expected) in notified {
+                for (id, expected) in notified_watchers {
                     let pending = self
                         .history
                         .iter()
@@ -341,14 +341,14 @@ impl Simulation {
         self.fixture.store.publish().unwrap();
         loop {
             self.fixture.deliver_all();
-            let mut idle = true;
+            let mut is_idle = true;
             for stream in 0..self.streams.len() {
                 for notification in drain(&self.streams[stream]) {
                     self.receive(stream, &notification);
-                    idle = false;
+                    is_idle = false;
                 }
             }
-            if idle {
+            if is_idle {
                 break;
             }
         }
@@ -361,7 +361,7 @@ impl Simulation {
             assert_eq!(missing.count(), 0, "{expected:?} of {:?}", self.history);
         }
         let registry = self.fixture.hub.inner.registry.lock();
-        assert_eq!(registry.unsynced, 0);
+        assert_eq!(registry.unsynced_count, 0);
         assert!(self.streams.iter().all(|stream| stream.queue.bytes() == 0));
     }
 }
@@ -370,7 +370,7 @@ impl Simulation {
 fn receive_events(
     history: &[Change],
     compacted: i64,
-    expected: &mut Expected,
+    expected: &mut WatcherModel,
     notification: &Notification,
 ) {
     let header = ResponseHeader::default();
@@ -420,9 +420,9 @@ proptest! {
     #[test]
     fn every_watcher_sees_every_event_once_and_in_order(
         steps in proptest::collection::vec(step(), 1..150),
-        limits_revisions in proptest::bool::weighted(0.3),
+        has_revision_limit in proptest::bool::weighted(0.3),
     ) {
-        let mut simulation = Simulation::new(limits_revisions);
+        let mut simulation = Simulation::new(has_revision_limit);
         for step in steps {
             simulation.run_step(step);
         }

@@ -106,7 +106,7 @@ fn a_watcher_that_filters_out_an_oversized_delete_catches_up_past_it() {
     let mut fixture = fixture_with_keys(&[("a", 0)]);
     // These exceed the limit even without their previous values.
     let puts = (0..2000).map(|index| Request::RequestPut(request::put(format!("a/{index}"), "v")));
-    fixture.run(txn(puts.collect()));
+    fixture.apply_and_publish(txn(puts.collect()));
     let start_revision = delete_prefix(&mut fixture, "a");
     fixture.put("a/new", "v");
     let [all, puts] = [watch_with_prev_kv("a"), watch_without_deletes("a")].map(|request| {
@@ -186,10 +186,10 @@ fn a_deferred_watcher_resumes_when_the_one_ahead_of_it_is_closed() {
 }
 
 #[test]
-fn small_shares_of_a_large_revision_count_against_the_limit() {
-    let shares: Vec<_> = (0..8).map(|number| (format!("a/{number}"), 1)).collect();
-    let mut fixture = fixture_with_keys(&[&shares[..], &[("b".to_owned(), 3)]].concat());
-    let stalled: Vec<_> = shares
+fn each_watchers_part_of_a_large_revision_counts_against_the_limit() {
+    let prefixes: Vec<_> = (0..8).map(|number| (format!("a/{number}"), 1)).collect();
+    let mut fixture = fixture_with_keys(&[&prefixes[..], &[("b".to_owned(), 3)]].concat());
+    let stalled: Vec<_> = prefixes
         .iter()
         .map(|(prefix, _)| open_stream(&fixture, watch_with_prev_kv(prefix)))
         .collect();

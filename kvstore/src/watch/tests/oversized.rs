@@ -10,12 +10,12 @@ fn fixture_with_keys(count: usize, value: &str) -> Fixture {
     fixture.hub.limit_revisions(LIMIT);
     let puts =
         (0..count).map(|index| Request::RequestPut(request::put(format!("big/{index}"), value)));
-    fixture.run(txn(puts.collect()));
+    fixture.apply_and_publish(txn(puts.collect()));
     fixture
 }
 
 /// Returns what a stream has received since its watcher was created.
-fn received(fixture: &Fixture, stream: &WatchStream) -> Vec<String> {
+fn received_after_create(fixture: &Fixture, stream: &WatchStream) -> Vec<String> {
     fixture.receive_all(stream).split_off(1)
 }
 
@@ -26,11 +26,11 @@ fn event_count(stream: &WatchStream) -> usize {
 
 #[test]
 fn only_the_watchers_of_a_large_delete_are_canceled() {
-    // These are read from memory, from disk, and from disk for the watched intervals only.
+    // With these key counts, the delete is read from memory, from disk, and from disk for the watched intervals only.
     for count in [1000, 2000, 20_000] {
         let mut fixture = fixture_with_keys(count, "v");
         let prefix = fixture.watch(watch("big/", "big0", 0));
-        let later = fixture.watch(watch("big/", "big0", 4));
+        let later_start = fixture.watch(watch("big/", "big0", 4));
         let one_key = fixture.watch(watch("big/7", "", 0));
         let unrelated = fixture.watch(watch("other", "", 0));
         assert_eq!(fixture.delete("big/", "big0"), 3);
@@ -38,16 +38,28 @@ fn only_the_watchers_of_a_large_delete_are_canceled() {
         fixture.put("big/7", "new");
         fixture.put("other", "v");
 
-        assert_eq!(received(&fixture, &prefix), ["0@0 compacted 4"]);
-        assert_eq!(received(&fixture, &later), ["0@4 big/7=new"]);
+        assert_eq!(
+            received_after_create(&fixture, &prefix),
+            ["0@0 compacted 4"]
+        );
+        assert_eq!(
+            received_after_create(&fixture, &later_start),
+            ["0@4 big/7=new"]
+        );
         let expected = ["0@3 -big/7", "0@4 big/7=new"];
-        assert_eq!(received(&fixture, &one_key), expected);
-        assert_eq!(received(&fixture, &unrelated), ["0@5 other=v"]);
+        assert_eq!(received_after_create(&fixture, &one_key), expected);
+        assert_eq!(received_after_create(&fixture, &unrelated), ["0@5 other=v"]);
 
         let resumed = fixture.watch(watch("big/", "big0", 3));
-        assert_eq!(received(&fixture, &resumed), ["0@0 compacted 4"]);
+        assert_eq!(
+            received_after_create(&fixture, &resumed),
+            ["0@0 compacted 4"]
+        );
         let relisted = fixture.watch(watch("big/", "big0", 4));
-        assert_eq!(received(&fixture, &relisted), ["0@4 big/7=new"]);
+        assert_eq!(
+            received_after_create(&fixture, &relisted),
+            ["0@4 big/7=new"]
+        );
     }
 }
 
@@ -62,9 +74,12 @@ fn large_previous_values_cancel_only_the_watchers_that_want_them() {
         .map(|(key, end)| fixture.watch(watch(key, end, 0)));
     fixture.delete("big/", "big0");
 
-    assert_eq!(received(&fixture, &with_values), ["0@0 compacted 4"]);
+    assert_eq!(
+        received_after_create(&fixture, &with_values),
+        ["0@0 compacted 4"]
+    );
     for stream in without_values {
-        let events = received(&fixture, &stream).concat();
+        let events = received_after_create(&fixture, &stream).concat();
         assert_eq!(events.matches("-big/").count(), 100);
     }
 }
@@ -80,7 +95,7 @@ fn a_watcher_receives_the_revisions_before_the_one_that_is_too_large() {
             ..watch("big/", "big0", 3)
         });
         let expected = ["0@3 big/new=v", "0@0 compacted 5"];
-        assert_eq!(received(&fixture, &stream), expected);
+        assert_eq!(received_after_create(&fixture, &stream), expected);
     }
 }
 
@@ -100,7 +115,7 @@ fn a_watcher_waits_for_the_copy_that_a_slow_watcher_holds() {
     let slow = resume(&fixture);
     assert!(!slow.blocks_others());
     let waiting = resume(&fixture);
-    assert!(received(&fixture, &waiting).is_empty());
+    assert!(received_after_create(&fixture, &waiting).is_empty());
     assert!(slow.blocks_others() && !waiting.blocks_others());
 
     let ordinary = fixture.watch(watch("other", "", 0));
@@ -142,7 +157,7 @@ fn a_watcher_that_is_still_receiving_one_large_delete_waits_for_the_next() {
 #[test]
 fn the_copies_for_different_ranges_share_the_limit() {
     let mut fixture = fixture_with_keys(20_000, "v");
-    // This fits the events, but not a copy of all of them.
+    // This limit is enough for the events, but not for a second copy of all of them.
     fixture.hub.limit_revisions(3_000_000);
     let revision = fixture.delete("big/", "big0");
     let count_served = |ranges: &[(&str, &str)]| {
@@ -154,13 +169,13 @@ fn the_copies_for_different_ranges_share_the_limit() {
         last.filter(|last| format_notification(last) != "0@0 compacted 4")
             .count()
     };
-    let sharing = [("big/", "big0"), ("big", "bih"), ("a", "z"), ("big/7", "")];
-    assert_eq!(count_served(&sharing), 4);
-    let disjoint = [("big/", "big/15"), ("big/15", "big/2"), ("big/2", "big0")];
-    assert_eq!(count_served(&disjoint), 1);
+    let overlapping_ranges = [("big/", "big0"), ("big", "bih"), ("a", "z"), ("big/7", "")];
+    assert_eq!(count_served(&overlapping_ranges), 4);
+    let disjoint_ranges = [("big/", "big/15"), ("big/15", "big/2"), ("big/2", "big0")];
+    assert_eq!(count_served(&disjoint_ranges), 1);
     // Even a range that shares the events needs its own list of matches.
-    let many = ["c", "d", "e", "f", "g", "h", "i", "j", "k", "l"].map(|end| ("big/", end));
-    assert_eq!(count_served(&many), 5);
+    let many_ranges = ["c", "d", "e", "f", "g", "h", "i", "j", "k", "l"].map(|end| ("big/", end));
+    assert_eq!(count_served(&many_ranges), 5);
 }
 
 #[test]
@@ -189,5 +204,8 @@ fn a_progress_request_does_not_wait_for_a_revision_that_is_too_large() {
     fixture.delete("big/", "big0");
     unrelated.request_progress();
     fixture.deliver_all();
-    assert_eq!(received(&fixture, &unrelated), ["-1@3 progress"]);
+    assert_eq!(
+        received_after_create(&fixture, &unrelated),
+        ["-1@3 progress"]
+    );
 }

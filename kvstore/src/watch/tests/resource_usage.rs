@@ -31,15 +31,15 @@ impl ReadTracker {
 }
 
 /// A backend or a view that counts its reads.
-struct Counting<T: ?Sized>(Arc<T>, Arc<ReadTracker>);
+struct ReadCounting<T: ?Sized>(Arc<T>, Arc<ReadTracker>);
 
-impl Backend for Counting<MemoryBackend> {
+impl Backend for ReadCounting<MemoryBackend> {
     fn commit(&self, batch: &Batch) -> Result<(), BackendError> {
         self.0.commit(batch)
     }
 
     fn view(&self) -> Result<Arc<dyn View>, BackendError> {
-        Ok(Arc::new(Counting(self.0.view()?, self.1.clone())))
+        Ok(Arc::new(ReadCounting(self.0.view()?, self.1.clone())))
     }
 
     fn size(&self) -> u64 {
@@ -51,7 +51,7 @@ impl Backend for Counting<MemoryBackend> {
     }
 }
 
-impl View for Counting<dyn View> {
+impl View for ReadCounting<dyn View> {
     fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Vec<u8>>, BackendError> {
         let row = self.0.get(bucket, key)?;
         self.1.record(row.as_deref().unwrap_or_default());
@@ -88,8 +88,8 @@ fn cold_fixture() -> (Fixture, Arc<ReadTracker>) {
         flush_interval: std::time::Duration::from_secs(3600),
         ..StoreConfig::new("unused")
     };
-    let counted = Arc::new(Counting(backend.clone(), reads.clone()));
-    let store = Store::open_on(config, counted).unwrap();
+    let counting_backend = Arc::new(ReadCounting(backend.clone(), reads.clone()));
+    let store = Store::open_on(config, counting_backend).unwrap();
     let fixture = Fixture {
         hub: store.watch_hub(),
         store,
@@ -155,7 +155,7 @@ fn watchers_can_be_added_and_removed_while_a_delivery_reads_the_disk() {
     let retained = fixture.watch(request::with_prev_kv(watch("a", "", 0)));
     let removed = fixture.watch(watch("c", "", 0));
     let puts = ["a", "b", "c"].map(|key| Request::RequestPut(request::put(key, "new")));
-    let revision = fixture.run(txn(puts.into()));
+    let revision = fixture.apply_and_publish(txn(puts.into()));
     let added = Arc::new(fixture.hub.open());
     let stream = added.clone();
     *reads.on_next_read.lock() = Some(Box::new(move || {
@@ -207,11 +207,11 @@ fn many_stalled_clients_hold_bounded_memory_and_do_not_delay_others() {
 }
 
 /// Runs `action` during the read that follows the next `rows` reads.
-fn after_rows(reads: &Arc<ReadTracker>, rows: usize, action: Box<dyn FnOnce() + Send>) {
+fn run_after_reads(reads: &Arc<ReadTracker>, rows: usize, action: Box<dyn FnOnce() + Send>) {
     let tracker = reads.clone();
     *reads.on_next_read.lock() = Some(Box::new(move || match rows {
         0 => action(),
-        _ => after_rows(&tracker, rows - 1, action),
+        _ => run_after_reads(&tracker, rows - 1, action),
     }));
 }
 
@@ -236,7 +236,7 @@ fn a_large_revision_reaches_every_watcher_including_one_created_during_the_read(
     let request = create(&ranges[3], revision);
     streams.push(late.clone());
     // By then, the first read has given up and the filtered one has started.
-    after_rows(
+    run_after_reads(
         &reads,
         LARGE_REVISION_ROWS + 100,
         Box::new(move || late.create(request, |_, _| Ok(()))),

@@ -21,7 +21,7 @@ fn a_watch_sees_only_later_events() {
 }
 
 #[test]
-fn unpublished_changes_are_later_events() {
+fn a_watch_receives_changes_applied_before_but_published_after_its_creation() {
     let mut fixture = Fixture::new();
     fixture.apply(&put("a", "1"));
     let stream = fixture.watch(watch("a", "", 0));
@@ -35,7 +35,7 @@ fn a_transaction_is_one_response_with_its_events_in_order() {
     let mut fixture = Fixture::new();
     fixture.put("b", "0");
     let stream = fixture.watch(watch("a", "z", 0));
-    fixture.run(txn(vec![
+    fixture.apply_and_publish(txn(vec![
         Request::RequestPut(request::put("c", "1")),
         Request::RequestDeleteRange(request::delete("b", "")),
         Request::RequestPut(request::put("a", "2")),
@@ -239,7 +239,7 @@ fn filters_drop_events_and_fully_filtered_revisions_send_nothing() {
     }
     fixture.put("a", "1");
     fixture.deliver_all();
-    fixture.run(txn(vec![
+    fixture.apply_and_publish(txn(vec![
         Request::RequestDeleteRange(request::delete("a", "")),
         Request::RequestPut(request::put("b", "2")),
     ]));
@@ -373,7 +373,7 @@ fn final_progress_is_sent_if_requested_or_needed_to_resume() {
 }
 
 #[test]
-fn final_progress_never_gets_ahead_of_an_event() {
+fn final_progress_never_covers_an_undelivered_event() {
     let mut fixture = Fixture::new();
     let request = WatchCreateRequest {
         progress_notify: true,
@@ -419,7 +419,7 @@ fn watchers_of_one_stream_share_notifications_with_equal_events() {
     }
     drain(&stream);
     let put = |key, value| Request::RequestPut(request::put(key, value));
-    fixture.run(txn(vec![put("a", "1"), put("b", "2")]));
+    fixture.apply_and_publish(txn(vec![put("a", "1"), put("b", "2")]));
     fixture.put("a", "3");
     fixture.deliver_all();
     let notifications = std::iter::from_fn(|| stream.try_next());

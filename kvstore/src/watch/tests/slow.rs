@@ -33,7 +33,7 @@ fn a_client_that_stops_reading_has_a_bounded_queue_and_misses_nothing() {
     assert_eq!(events, 3000);
     // The events that were queued arrived one by one, and the rest in batches.
     assert!((400..1000).contains(&received.len()), "{}", received.len());
-    assert_eq!(fixture.hub.inner.registry.lock().unsynced, 0);
+    assert_eq!(fixture.hub.inner.registry.lock().unsynced_count, 0);
 }
 
 #[test]
@@ -115,13 +115,13 @@ fn watchers_continue_in_the_history_of_an_installed_snapshot() {
     let mut leader = Fixture::new();
     let entries = [put("a", "2"), put("b", "3"), put("a", "4"), put("a", "5")];
     for entry in &entries {
-        leader.run(entry.clone());
+        leader.apply_and_publish(entry.clone());
     }
     leader.compact(3);
     leader.store.flush().unwrap();
     let [live, other, future, lagging] = [("a", 0), ("b", 0), ("a", 5), ("a", 2)]
         .map(|(key, start)| fixture.watch(watch(key, "", start)));
-    fixture.run(entries[0].clone());
+    fixture.apply_and_publish(entries[0].clone());
     fixture.deliver_all();
     let metadata = raftpb::metadata(leader.index, 1, None);
     fixture
@@ -152,8 +152,8 @@ fn a_snapshot_compacted_beyond_a_watcher_cancels_it() {
     leader.compact(3);
     leader.store.flush().unwrap();
     let metadata = raftpb::metadata(leader.index, 1, None);
-    let installed = fixture.store.install_on(leader.backend.clone(), &metadata);
-    installed.unwrap();
+    let install_result = fixture.store.install_on(leader.backend.clone(), &metadata);
+    install_result.unwrap();
     assert_eq!(
         fixture.receive_all(&stream),
         ["0@1 created", "0@0 compacted 3"]

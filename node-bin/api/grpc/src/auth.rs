@@ -34,7 +34,7 @@ const OPEN_STATUS_SINCE: Version = Version::new(3, 7, 0);
 impl<B: ServerBackend> Rpc<'_, B> {
     /// Reads users, roles or the auth status.
     pub async fn read_auth(&self, request: Request) -> Result<Response> {
-        self.backend.try_linearizable().await?;
+        self.backend.try_wait_linearizable().await?;
         let user = self.identify().await?;
         let reader = self.backend.reader();
         let auth = reader.auth();

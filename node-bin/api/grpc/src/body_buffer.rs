@@ -38,8 +38,8 @@ pub enum IncomingBody {
 impl IncomingBody {
     /// Takes the data that has already arrived. If more may follow, the buffer is charged to `account`.
     pub fn new(mut stream: RecvStream, account: &Account) -> IncomingBody {
-        let first = stream.poll_data(&mut Context::from_waker(Waker::noop()));
-        let (unread, end) = match first {
+        let first_chunk = stream.poll_data(&mut Context::from_waker(Waker::noop()));
+        let (unread, end) = match first_chunk {
             // h2 releases the flow-control capacity when the stream closes.
             Poll::Ready(Some(Ok(data))) if stream.is_end_stream() => {
                 return IncomingBody::Complete(Some(data));
@@ -217,7 +217,7 @@ pub struct RequestPermit {
     permit: Permit,
     stall: Stall,
     /// Number of bytes already counted as progress.
-    received: usize,
+    received_bytes: usize,
 }
 
 impl RequestPermit {
@@ -229,7 +229,7 @@ impl RequestPermit {
             acquire: is_large.then(|| account.acquire(Kind::Request, length)),
             permit: account.charge(Kind::Arrived, if is_large { 0 } else { length }),
             stall: Stall::default(),
-            received: 0,
+            received_bytes: 0,
         }
     }
 
@@ -239,7 +239,7 @@ impl RequestPermit {
         if let Some(acquire) = &mut self.acquire {
             self.permit = acquire.await?;
             self.acquire = None;
-        } else if self.received == 0
+        } else if self.received_bytes == 0
             && self.permit.bytes() <= SMALL_BYTES
             && !account.may_wait(false)
         {
@@ -258,8 +258,8 @@ impl RequestPermit {
     /// `received` is the number of bytes received so far. This method is cancel-safe.
     pub async fn stalled(&mut self, received: usize) {
         let account = self.permit.account();
-        let new_bytes = received.saturating_sub(self.received);
-        self.received += new_bytes;
+        let new_bytes = received.saturating_sub(self.received_bytes);
+        self.received_bytes += new_bytes;
         let total_received = &account.progress().received;
         total_received.fetch_add(new_bytes as u64, Relaxed);
         let progress = || Some(total_received.load(Relaxed) / PROGRESS_BYTES);

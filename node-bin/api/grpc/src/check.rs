@@ -5,7 +5,7 @@
 //! these properties when they apply the transaction.
 
 mod duplicate_keys;
-mod parts;
+mod op_count;
 
 use kvstore::{
     ApplyError, KeyInterval, is_valid_sort,
@@ -14,7 +14,7 @@ use kvstore::{
     },
 };
 
-pub use self::parts::encoded_txn;
+pub use self::op_count::encoded_txn;
 
 /// Validates a range request.
 #[inline]
@@ -193,27 +193,27 @@ mod tests {
     #[test]
     fn invalid_range_put_and_delete_requests_are_rejected() {
         assert_eq!(range(&RangeRequest::default()), Err(ApplyError::EmptyKey));
-        let sort = RangeRequest {
+        let invalid_sort = RangeRequest {
             key: "k".into(),
             sort_target: 9,
             ..Default::default()
         };
-        assert_eq!(range(&sort), Err(ApplyError::InvalidSortOption));
+        assert_eq!(range(&invalid_sort), Err(ApplyError::InvalidSortOption));
         assert_eq!(put(&PutRequest::default()), Err(ApplyError::EmptyKey));
-        let value = PutRequest {
+        let with_ignored_value = PutRequest {
             key: "k".into(),
             value: "v".into(),
             ignore_value: true,
             ..Default::default()
         };
-        assert_eq!(put(&value), Err(ApplyError::ValueProvided));
-        let lease = PutRequest {
+        assert_eq!(put(&with_ignored_value), Err(ApplyError::ValueProvided));
+        let with_ignored_lease = PutRequest {
             key: "k".into(),
             lease: 1,
             ignore_lease: true,
             ..Default::default()
         };
-        assert_eq!(put(&lease), Err(ApplyError::LeaseProvided));
+        assert_eq!(put(&with_ignored_lease), Err(ApplyError::LeaseProvided));
         assert_eq!(
             delete_range(&DeleteRangeRequest::default()),
             Err(ApplyError::EmptyKey)
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_cannot_be_deleted_and_written() {
+    fn an_ignore_value_or_ignore_lease_put_after_an_open_delete_is_rejected() {
         let ignoring_put = |key: &'static str, ignore_value: bool| {
             let request = PutRequest {
                 key: key.into(),

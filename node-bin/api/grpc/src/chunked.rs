@@ -32,15 +32,15 @@ pub enum MaybeChunked<A> {
     Chunked(Box<ChunkedResponse>),
 }
 
-/// A value that a unary handler can return, and that can be converted to an `MaybeChunked`.
+/// A value that a unary handler can return, and that can be converted to a `MaybeChunked`.
 pub(super) trait IntoMaybeChunked {
-    type Whole: UnaryResponse;
+    type Complete: UnaryResponse;
 
-    fn into_maybe_chunked(self) -> MaybeChunked<Self::Whole>;
+    fn into_maybe_chunked(self) -> MaybeChunked<Self::Complete>;
 }
 
 impl<A: UnaryResponse> IntoMaybeChunked for A {
-    type Whole = A;
+    type Complete = A;
 
     fn into_maybe_chunked(self) -> MaybeChunked<A> {
         MaybeChunked::Complete(self)
@@ -48,7 +48,7 @@ impl<A: UnaryResponse> IntoMaybeChunked for A {
 }
 
 impl<A: UnaryResponse> IntoMaybeChunked for MaybeChunked<A> {
-    type Whole = A;
+    type Complete = A;
 
     fn into_maybe_chunked(self) -> MaybeChunked<A> {
         self
@@ -60,8 +60,8 @@ pub struct ChunkedResponse {
     response: StreamedResponse,
     /// The permit for the memory that the response holds between chunks.
     permit: Permit,
-    disk: DiskThreads,
-    bulk: DiskThreads,
+    disk_threads: DiskThreads,
+    bulk_threads: DiskThreads,
     /// Whether the request has modified the store.
     pub(super) is_applied: bool,
 }
@@ -78,8 +78,8 @@ impl ChunkedResponse {
             is_applied: false,
             response,
             permit,
-            disk: offload.disk().clone(),
-            bulk: offload.bulk().clone(),
+            disk_threads: offload.disk().clone(),
+            bulk_threads: offload.bulk().clone(),
         })
     }
 
@@ -147,8 +147,8 @@ impl ChunkedResponse {
             _permit = Some(account.acquire(Kind::Answer, max_bytes).await?);
             read_permit = account.acquire(Kind::Read, CHUNK_BYTES).await?;
         }
-        let disk = self.disk.clone();
-        let bulk = self.bulk.clone();
+        let disk_threads = self.disk_threads.clone();
+        let bulk_threads = self.bulk_threads.clone();
         let locate = move || -> Result<_> {
             let rows = self.response.locate(chunk_bytes, &mut chunk)?;
             if rows.is_none() {
@@ -160,7 +160,8 @@ impl ChunkedResponse {
             Ok((rows, chunk, convert, rest, read_permit))
         };
         let read = async move {
-            let (rows, mut chunk, mut convert, rest, read_permit) = disk.try_run(locate).await??;
+            let (rows, mut chunk, mut convert, rest, read_permit) =
+                disk_threads.try_run(locate).await??;
             if let Some(rows) = rows {
                 let copy = move || -> Result<_> {
                     // The thread owns the permit, because it continues if the request is cancelled.
@@ -168,7 +169,7 @@ impl ChunkedResponse {
                     rows.copy_to(&mut chunk)?;
                     Ok((convert(chunk)?, convert))
                 };
-                (chunk, convert) = bulk.try_run(copy).await??;
+                (chunk, convert) = bulk_threads.try_run(copy).await??;
             }
             Ok((chunk.into(), rest.map(|rest| (rest, convert))))
         };

@@ -128,8 +128,9 @@ impl ClientContext {
     #[inline]
     pub fn account(&self) -> &Account {
         /// A fallback for a `ClientContext` that was never passed to `Services::call`.
-        static DETACHED: LazyLock<Account> = LazyLock::new(|| InFlight::default().local_account());
-        self.account.as_ref().unwrap_or_else(|| &DETACHED)
+        static FALLBACK_ACCOUNT: LazyLock<Account> =
+            LazyLock::new(|| InFlight::default().local_account());
+        self.account.as_ref().unwrap_or_else(|| &FALLBACK_ACCOUNT)
     }
 
     /// Starts a span for this RPC if the tracer samples it.
@@ -188,8 +189,8 @@ impl ClientContext {
     /// Whether the client asked for the RPC to fail, and its stream to be closed, when there is no leader.
     #[inline]
     pub fn requires_leader(&self) -> bool {
-        let required = self.metadata.get(&REQUIRE_LEADER);
-        required.is_some_and(|required| required == "true")
+        let value = self.metadata.get(&REQUIRE_LEADER);
+        value.is_some_and(|value| value == "true")
     }
 
     /// The client's API version.
@@ -290,8 +291,8 @@ mod tests {
             token(&[("authorization", "bearer a.1")]),
             Some(b"bearer a.1".to_vec())
         );
-        let both = [("authorization", "b"), ("token", "a")];
-        assert_eq!(token(&both), Some(b"a".to_vec()));
+        let both_headers = [("authorization", "b"), ("token", "a")];
+        assert_eq!(token(&both_headers), Some(b"a".to_vec()));
     }
 
     #[test]
@@ -301,21 +302,21 @@ mod tests {
             is_secure: true,
             common_name: Some("root".into()),
         };
-        let direct = ClientContext::new(client.clone(), HeaderMap::new()).unwrap();
-        assert_eq!(direct.common_name(), Some("root"));
+        let direct_context = ClientContext::new(client.clone(), HeaderMap::new()).unwrap();
+        assert_eq!(direct_context.common_name(), Some("root"));
         let metadata = HeaderMap::from_iter([(GATEWAY.clone(), HeaderValue::from(1))]);
-        let relayed = ClientContext::new(client, metadata).unwrap();
-        assert_eq!(relayed.common_name(), None);
+        let gateway_context = ClientContext::new(client, metadata).unwrap();
+        assert_eq!(gateway_context.common_name(), None);
     }
 
     #[test]
     fn only_the_value_true_requires_a_leader() {
-        let requires = |value| {
+        let requires_leader = |value| {
             client_context(&[("hasleader", value)])
                 .unwrap()
                 .requires_leader()
         };
-        assert!(requires("true") && !requires("True") && !requires("1"));
+        assert!(requires_leader("true") && !requires_leader("True") && !requires_leader("1"));
         assert!(!client_context(&[]).unwrap().requires_leader());
     }
 }

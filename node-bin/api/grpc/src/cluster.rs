@@ -67,7 +67,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
     /// Lists the members, with a linearizable read if requested.
     pub async fn member_list(&self, request: MemberListRequest) -> Result<MemberListResponse> {
         if request.linearizable {
-            self.backend.try_linearizable().await?;
+            self.backend.try_wait_linearizable().await?;
         }
         self.user().await?;
         Ok(MemberListResponse {
@@ -85,7 +85,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         let id = MemberId(request.id);
         let members = self
             .backend
-            .try_member_promote(id, self.caller.token())
+            .try_member_promote(id, self.client.token())
             .await?;
         Ok(MemberPromoteResponse {
             header: Some(self.backend.header()),

@@ -69,8 +69,8 @@ impl<B: ServerBackend> Rpc<'_, B> {
             rpc: self,
             leader_key: Some(leader_key),
         };
-        let waiting = self.wait_for_predecessors(leader_key, service);
-        let outcome = self.services.stop.run_until_cancelled(waiting).await;
+        let wait_future = self.wait_for_predecessors(leader_key, service);
+        let outcome = self.services.stop.run_until_cancelled(wait_future).await;
         let outcome = outcome.unwrap_or(Err(ServerError::Stopped));
         if matches!(outcome, Ok(_) | Err(ServerError::Stopped)) {
             guard.leader_key = None;
@@ -132,7 +132,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         };
         stream.create(request, |_, _| Ok(()));
         Changes {
-            _holder: self.add_holder(&stream),
+            _registration: self.register_watch_stream(&stream),
             stream,
         }
     }
@@ -141,7 +141,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
 /// The events of a watched key or range.
 pub struct Changes {
     stream: Arc<WatchStream>,
-    _holder: Arc<dyn Send + Sync>,
+    _registration: Arc<dyn Send + Sync>,
 }
 
 impl Changes {
@@ -170,19 +170,19 @@ impl<B: ServerBackend> Drop for WaitGuard<'_, B> {
             return;
         };
         let services = self.rpc.services.clone();
-        let client = self.rpc.caller.clone();
+        let client = self.rpc.client.clone();
         let leader_key = leader_key.clone();
-        let withdrawal = async move {
+        let cleanup = async move {
             let rpc = Rpc::new(&services, &client);
-            let withdrawing = rpc.withdraw(leader_key);
-            if let Some(Err(error)) = services.stop.run_until_cancelled(withdrawing).await {
+            let delete_future = rpc.withdraw(leader_key);
+            if let Some(Err(error)) = services.stop.run_until_cancelled(delete_future).await {
                 tracing::debug!(%error, "failed to delete the key of a cancelled lock or campaign request; the key \
                     will expire with its lease");
             }
         };
-        let mut withdrawals = self.rpc.services.cleanup_tasks.lock();
-        while withdrawals.try_join_next().is_some() {}
-        withdrawals.spawn_on(withdrawal, &runtime);
+        let mut cleanup_tasks = self.rpc.services.cleanup_tasks.lock();
+        while cleanup_tasks.try_join_next().is_some() {}
+        cleanup_tasks.spawn_on(cleanup, &runtime);
     }
 }
 

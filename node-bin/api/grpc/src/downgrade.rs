@@ -27,8 +27,8 @@ impl<B: ServerBackend> Rpc<'_, B> {
         let version = match DowngradeAction::try_from(request.action) {
             Ok(DowngradeAction::Validate) => self.check_downgrade(&request.version).await?.0,
             Ok(DowngradeAction::Enable) => {
-                let enabled = self.enable_downgrade(admin, &request.version).await;
-                enabled.inspect_err(|error| tracing::warn!(%error, "reject downgrade request"))?
+                let result = self.enable_downgrade(admin, &request.version).await;
+                result.inspect_err(|error| tracing::warn!(%error, "reject downgrade request"))?
             }
             Ok(DowngradeAction::Cancel) => self.cancel_downgrade(admin).await?,
             Err(_) => return Err(ServerError::Other("etcdserver: unknown method".into())),
@@ -44,7 +44,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         let target =
             parse_target_version(version).ok_or(ApplyError::WrongDowngradeVersionFormat)?;
         self.cluster_version()?;
-        self.backend.try_linearizable().await?;
+        self.backend.try_wait_linearizable().await?;
         let current = self.cluster_version()?;
         if !may_start_downgrade(current, target) {
             return Err(ApplyError::InvalidDowngradeTargetVersion.into());
@@ -57,21 +57,21 @@ impl<B: ServerBackend> Rpc<'_, B> {
 
     async fn enable_downgrade(&self, admin: Identity, version: &str) -> Result<Version> {
         let (current, target) = self.check_downgrade(version).await?;
-        let enable = DowngradeInfoSetRequest {
+        let request = DowngradeInfoSetRequest {
             enabled: true,
             ver: target.to_string(),
         };
-        let proposal = Request::DowngradeInfoSet(enable);
+        let proposal = Request::DowngradeInfoSet(request);
         self.try_propose_as(admin, proposal).await?;
         Ok(current)
     }
 
     /// Cancels the downgrade in progress. Since etcd 3.6, it is not an error if there is none.
     async fn cancel_downgrade(&self, admin: Identity) -> Result<Version> {
-        self.backend.try_linearizable().await?;
+        self.backend.try_wait_linearizable().await?;
         if self.backend.reader().membership().downgrade().is_some() {
-            let disable = Request::DowngradeInfoSet(DowngradeInfoSetRequest::default());
-            self.try_propose_as(admin, disable).await?;
+            let proposal = Request::DowngradeInfoSet(DowngradeInfoSetRequest::default());
+            self.try_propose_as(admin, proposal).await?;
         } else {
             tracing::warn!(error = %ApplyError::NoInflightDowngrade, "failed to cancel downgrade");
         }

@@ -88,8 +88,12 @@ impl<B: ServerBackend> Rpc<'_, B> {
     ) -> Result<()> {
         let name = request.name;
         while let Ok((header, kv)) = self.owner(&name).await {
-            let keys = concurrency::observe_request(&name, kv.as_ref(), header);
-            let mut changes = self.changes(keys.key, keys.range_end, keys.start_revision - 1);
+            let watch_request = concurrency::observe_request(&name, kv.as_ref(), header);
+            let mut changes = self.changes(
+                watch_request.key,
+                watch_request.range_end,
+                watch_request.start_revision - 1,
+            );
             let Some(leader) = kv else {
                 changes.next().await;
                 continue;

@@ -82,8 +82,8 @@ pub fn split_first(frames: &mut Bytes) -> Option<Bytes> {
 /// # Errors
 /// Returns `Grpc` if the bytes are not a valid message of this type.
 pub fn decode<Q: Message + Default>(message: Bytes) -> Result<Q> {
-    let decoded = Q::decode(message);
-    decoded.map_err(|error| malformed(&format!("error unmarshalling request: {error}")))
+    let result = Q::decode(message);
+    result.map_err(|error| malformed(&format!("error unmarshalling request: {error}")))
 }
 
 /// Reads the messages in a request body. A message that arrives in a single chunk, as nearly all do, is not copied.
@@ -130,7 +130,9 @@ impl<B: Body<Data = Bytes> + Unpin> Source<B> {
     /// The account to which large messages are charged.
     fn account(&self) -> Option<Account> {
         match self {
-            Source::ClientPort(IncomingBody::Streaming(intake), _) => Some(intake.account()),
+            Source::ClientPort(IncomingBody::Streaming(body_buffer), _) => {
+                Some(body_buffer.account())
+            }
             Source::Body(_, account) | Source::ClientPort(_, account) => account.clone(),
         }
     }
@@ -227,15 +229,15 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
                     false => self.take(length),
                 };
                 self.is_permit_used = self.permit.is_some();
-                if let (true, Source::ClientPort(IncomingBody::Streaming(intake), _)) =
+                if let (true, Source::ClientPort(IncomingBody::Streaming(body_buffer), _)) =
                     (self.is_permit_used, &self.body)
                 {
-                    intake.uncharge_last_chunk();
+                    body_buffer.uncharge_last_chunk();
                 }
                 return Ok(Some(message));
             }
             self.acquire_permit().await?;
-            let is_mid_message = !self.received().is_empty();
+            let is_mid_message = !self.buffered().is_empty();
             if !self.read(use_timeout || is_mid_message).await? {
                 return if is_mid_message {
                     Err(malformed(TRUNCATED_MESSAGE))
@@ -248,7 +250,7 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
 
     /// Waits for a memory permit if the message being received is large.
     async fn acquire_permit(&mut self) -> Result<()> {
-        let prefix = self.received().get(1..PREFIX_BYTES);
+        let prefix = self.buffered().get(1..PREFIX_BYTES);
         let length = prefix.map_or(0, |mut prefix| prefix.get_u32() as usize);
         if length > UNCOUNTED_BYTES_MAX
             && let Some(account) = self.body.account()
@@ -261,13 +263,14 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
             };
             let permit = || Box::new(RequestPermit::new(&account, decompressed_len));
             self.permit.get_or_insert_with(permit).granted().await?;
-            let missing = PREFIX_BYTES + length - self.received().len();
-            self.reassembly_buf.reserve(self.chunk.len() + missing);
+            let missing_bytes = PREFIX_BYTES + length - self.buffered().len();
+            self.reassembly_buf
+                .reserve(self.chunk.len() + missing_bytes);
         }
         Ok(())
     }
 
-    fn received(&self) -> &[u8] {
+    fn buffered(&self) -> &[u8] {
         if self.reassembly_buf.is_empty() {
             &self.chunk
         } else {
@@ -279,7 +282,7 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
     /// This method is cancel-safe.
     async fn decompress(&mut self, compressed_len: usize) -> Result<Bytes> {
         let length = gzip::decompressed_len(
-            &self.received()[PREFIX_BYTES..][..compressed_len],
+            &self.buffered()[PREFIX_BYTES..][..compressed_len],
             self.max_message_bytes,
         )?;
         if length > UNCOUNTED_BYTES_MAX
@@ -299,8 +302,8 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
     /// If the first message is complete, returns its length and whether it is compressed. The prefix is validated as
     /// soon as it arrives.
     fn peek_complete_message(&self) -> Result<Option<(usize, bool)>> {
-        let received = self.received();
-        let Some((prefix, rest)) = received.split_at_checked(PREFIX_BYTES) else {
+        let buffered = self.buffered();
+        let Some((prefix, rest)) = buffered.split_at_checked(PREFIX_BYTES) else {
             return Ok(None);
         };
         let length = (&prefix[1..]).get_u32() as usize;
@@ -349,9 +352,12 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
     }
 
     async fn frame_with_timeout(&mut self) -> Result<Option<Frame<Bytes>>> {
-        let received = self.received().len();
-        let stalled =
-            OptionFuture::from(self.permit.as_mut().map(|permit| permit.stalled(received)));
+        let buffered_len = self.buffered().len();
+        let stalled = OptionFuture::from(
+            self.permit
+                .as_mut()
+                .map(|permit| permit.stalled(buffered_len)),
+        );
         tokio::select! {
             biased;
             frame = timeout(FRAME_TIMEOUT, self.body.frame()) => frame.map_err(|_| timeout_error())?,
@@ -360,7 +366,7 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
     }
 
     fn push(&mut self, data: Bytes) {
-        if self.received().is_empty() {
+        if self.buffered().is_empty() {
             self.chunk = data;
             return;
         }

@@ -86,11 +86,11 @@ mod tests {
             read(&two_members, 9999).unwrap_err().code(),
             Code::ResourceExhausted
         );
-        let trailing = [&compressed[..], &5000u32.to_le_bytes()].concat();
-        let understated = [&compressed[..compressed.len() - 4], &[9, 0, 0, 0]].concat();
+        let with_trailing_bytes = [&compressed[..], &5000u32.to_le_bytes()].concat();
+        let with_understated_length = [&compressed[..compressed.len() - 4], &[9, 0, 0, 0]].concat();
         for malformed in [
-            &understated[..],
-            &trailing,
+            &with_understated_length[..],
+            &with_trailing_bytes,
             &two_members[..compressed.len() + 5],
             b"",
         ] {

@@ -60,9 +60,9 @@ impl Interruptions {
         // for one lock.
         let cancel = match policy {
             WhenBehind::Continues => self.stop.child_token(),
-            WhenBehind::Ends | WhenBehind::Moves => period.cancel.child_token(),
+            WhenBehind::Terminates | WhenBehind::FailsOver => period.cancel.child_token(),
         };
-        if policy == WhenBehind::Ends && period.is_behind {
+        if policy == WhenBehind::Terminates && period.is_behind {
             cancel.cancel();
         }
         let this = Arc::clone(self);
@@ -79,12 +79,12 @@ impl Interruptions {
     pub(super) fn stream_interrupted<B: ServerBackend>(
         self: &Arc<Self>,
         method: &MethodMetrics,
-        caller: &ClientContext,
+        client_context: &ClientContext,
         backend: Arc<B>,
         election_timeout: Duration,
     ) -> impl Future<Output = ServerError> + Send + use<B> {
-        let deadline = caller.deadline();
-        let requires_leader = caller.requires_leader();
+        let deadline = client_context.deadline();
+        let requires_leader = client_context.requires_leader();
         let interrupted = self.interrupted(method.properties.when_behind);
         let path = method.path;
         let interrupted = async move {
@@ -101,7 +101,7 @@ impl Interruptions {
             error
         };
         async move {
-            let expired = async {
+            let deadline_elapsed = async {
                 match deadline {
                     Some(deadline) => tokio::time::sleep_until(deadline).await,
                     None => pending().await,
@@ -109,7 +109,7 @@ impl Interruptions {
             };
             tokio::select! {
                 error = interrupted => error,
-                () = expired => ServerError::DeadlineExceeded,
+                () = deadline_elapsed => ServerError::DeadlineExceeded,
                 () = leader_lost(&*backend, election_timeout), if requires_leader => ServerError::NoLeader,
             }
         }
@@ -118,7 +118,7 @@ impl Interruptions {
     /// Returns an error if `policy` says to reject a new RPC in the member's current state.
     pub(super) fn rejection(&self, policy: WhenBehind) -> Option<ServerError> {
         let period = self.period.lock();
-        let is_rejected = policy == WhenBehind::Ends && period.is_behind;
+        let is_rejected = policy == WhenBehind::Terminates && period.is_behind;
         is_rejected.then(|| RequestError::Unhealthy(period.fault).into())
     }
 }

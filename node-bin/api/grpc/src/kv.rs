@@ -25,9 +25,9 @@ use super::{
     check,
     chunked::MaybeChunked,
     error::{Result, ServerError},
+    kv_response::KvResponse,
     long_work::MaybeEncoded,
     outcome::completed,
-    reading::KvResponse,
     services::Rpc,
     storage::DISK_FULL_TIMEOUT,
 };
@@ -49,9 +49,9 @@ impl<B: ServerBackend> Rpc<'_, B> {
         request: RangeRequest,
     ) -> Result<KvResponse<RangeResponse>> {
         check::range(&request)?;
-        let _step = self.start_step_span(&request);
+        let _span = self.start_step_span(&request);
         if !request.serializable {
-            self.backend.try_linearizable().await?;
+            self.backend.try_wait_linearizable().await?;
         }
         let operation = Operation::Range(&request);
         let user = self.authorize_read(operation).await?;
@@ -106,8 +106,8 @@ impl<B: ServerBackend> Rpc<'_, B> {
     pub async fn put(&self, request: PutRequest) -> Result<PutResponse> {
         self.reserve(cost_of_put(&request)).await?;
         check::put(&request)?;
-        self.admit(Operation::Put(&request)).await?;
-        let _step = self.start_step_span(&request);
+        self.check_prefix_quotas(Operation::Put(&request)).await?;
+        let _span = self.start_step_span(&request);
         let response = self.propose(Request::Put(request)).await?;
         completed!(self.backend, response, Put)
     }
@@ -124,7 +124,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         request: DeleteRangeRequest,
     ) -> Result<KvResponse<DeleteRangeResponse>> {
         check::delete_range(&request)?;
-        let _step = self.start_step_span(&request);
+        let _span = self.start_step_span(&request);
         match self.propose(Request::DeleteRange(request)).await? {
             Response::Deferred(deferred) => self.respond_applied(deferred).await,
             response => completed!(self.backend, response, DeleteRange).map(unchunked),
@@ -138,19 +138,21 @@ impl<B: ServerBackend> Rpc<'_, B> {
 
     /// Like [`txn`](Self::txn), but returns a large response in chunks.
     pub(super) async fn txn_chunked(&self, request: TxnRequest) -> Result<KvResponse<TxnResponse>> {
-        let read_only = is_read_only(&request);
+        let is_read_only_txn = is_read_only(&request);
         // Check the size first, because the cost of the following steps grows with it.
-        if !read_only && request.encoded_len() as u64 > self.services.options.request_bytes_max {
+        if !is_read_only_txn
+            && request.encoded_len() as u64 > self.services.options.request_bytes_max
+        {
             return Err(ServerError::RequestTooLarge);
         }
         self.reserve(cost_of_txn(&request)).await?;
         check::txn(&request, self.services.options.txn_ops_max)?;
-        let _step = self.start_step_span(&request);
-        if read_only {
+        let _span = self.start_step_span(&request);
+        if is_read_only_txn {
             return Box::pin(self.txn_read_only(request)).await;
         }
         let operation = Operation::Txn(&request);
-        self.admit(operation).await?;
+        self.check_prefix_quotas(operation).await?;
         let user = self.authorize(operation).await?;
         let request = if reads_history(&request) {
             Box::pin(self.check_history(request)).await?
@@ -166,7 +168,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
     /// Rejects a write transaction that reads at a revision that is not available. If such a transaction were proposed,
     /// it could succeed on some members and fail on others.
     async fn check_history(&self, request: TxnRequest) -> Result<TxnRequest> {
-        self.backend.try_linearizable().await?;
+        self.backend.try_wait_linearizable().await?;
         let reader = self.backend.reader().clone();
         let check_txn = move || reader.check_txn(&request).map(|()| request);
         Ok(self.backend.offload().disk().try_run(check_txn).await??)
@@ -179,13 +181,13 @@ impl<B: ServerBackend> Rpc<'_, B> {
                 .all(|op| matches!(&op.request, Some(Op::RequestRange(range)) if predicate(range)))
         };
         if !all_ranges(|range| range.serializable) {
-            self.backend.try_linearizable().await?;
+            self.backend.try_wait_linearizable().await?;
         }
         let operation = Operation::Txn(&request);
         let user = self.authorize_read(operation).await?;
-        let reads = ranges().count() + request.compare.len();
+        let read_count = ranges().count() + request.compare.len();
         let mut in_memory_response = None;
-        if reads <= MAX_INLINE_READS
+        if read_count <= MAX_INLINE_READS
             && all_ranges(|range| !sorts_by_value(range))
             && let Some(mut response) = self.backend.reader().txn_in_memory(&request).transpose()?
         {
@@ -200,7 +202,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
             }
         };
         // An empty transaction requires neither a permission nor a user.
-        if reads > 0 {
+        if read_count > 0 {
             self.confirm_read(&user)?;
         }
         Ok(response)
@@ -208,16 +210,16 @@ impl<B: ServerBackend> Rpc<'_, B> {
 
     /// Compacts history. With `physical`, waits until the old revisions are deleted.
     pub async fn compact(&self, request: CompactionRequest) -> Result<CompactionResponse> {
-        let _step = self.start_step_span(&request);
+        let _span = self.start_step_span(&request);
         let user = self.admin().await?;
         let proposal = Request::Compaction(request);
         let response = self.try_propose_as(user, proposal).await?;
         let response = completed!(self.backend, response, Compaction)?;
         if request.physical {
             let is_done = || Ok(self.backend.reader().finished_compaction() >= request.revision);
-            let done = self.wait_for_storage(DISK_FULL_TIMEOUT, is_done);
+            let completion = self.wait_for_storage(DISK_FULL_TIMEOUT, is_done);
             let gibibytes = 1 + (self.backend.reader().size() >> 30) as u32;
-            tokio::time::timeout(COMPACTION_TIMEOUT_PER_GIB * gibibytes, done)
+            tokio::time::timeout(COMPACTION_TIMEOUT_PER_GIB * gibibytes, completion)
                 .await
                 .map_err(|_| ServerError::Timeout)??;
         }

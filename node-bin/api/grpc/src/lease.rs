@@ -35,7 +35,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         if request.id == 0 {
             request.id = self.backend.next_lease_id();
         }
-        let _step = self.start_step_span(&request);
+        let _span = self.start_step_span(&request);
         let user = self.user().await?;
         let proposal = Request::LeaseGrant(request);
         let response = self.try_propose_as(user, proposal).await?;
@@ -44,7 +44,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
 
     /// Revokes a lease and deletes its keys.
     pub async fn lease_revoke(&self, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse> {
-        let _step = self.start_step_span(&request);
+        let _span = self.start_step_span(&request);
         // Require an authenticated user. Any user may revoke a lease that has no keys, but an anonymous client may not.
         self.user().await?;
         let response = self.propose(Request::LeaseRevoke(request)).await?;
@@ -71,19 +71,19 @@ impl<B: ServerBackend> Rpc<'_, B> {
                 return Ok(());
             };
             has_renewed = true;
-            let mut usage = self.count(responses.method(), request.encoded_len());
+            let mut counted_request = self.count(responses.method(), request.encoded_len());
             self.check_renewal(id).await?;
             // Read the revision before renewing, so that a successful renewal is never reported with a revision at
             // which the lease had already expired.
             let header = self.current_header();
-            let step = self.start_step_span(&request);
+            let span = self.start_step_span(&request);
             let ttl = match self.backend.renew_lease(id).await {
                 Err(MemberError::Apply(ApplyError::LeaseNotFound)) => 0,
                 result => result?,
             };
-            drop(step);
+            drop(span);
             let response = LeaseKeepAliveResponse { header, id, ttl };
-            usage.succeeded(response.encoded_len());
+            counted_request.record_success(response.encoded_len());
             responses.send(&response).await?;
         }
     }

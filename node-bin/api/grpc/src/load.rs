@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 pub(crate) use self::sketch::Sketch;
 use self::{
-    sketch::Sealed,
+    sketch::SealedSketch,
     source::{Prefix, Source},
 };
 
@@ -172,8 +172,8 @@ impl Summary {
 struct Slot {
     start: Instant,
     total: Counts,
-    sources: Sealed<Source>,
-    clients: Sealed<Ipv6Addr>,
-    prefixes: Sealed<Prefix>,
-    directories: Sealed<Prefix>,
+    sources: SealedSketch<Source>,
+    clients: SealedSketch<Ipv6Addr>,
+    prefixes: SealedSketch<Prefix>,
+    directories: SealedSketch<Prefix>,
 }

@@ -30,7 +30,7 @@ pub(crate) async fn log_in(
     backend: &impl ServerBackend,
     request: AuthenticateRequest,
 ) -> Result<AuthenticateResponse> {
-    backend.try_linearizable().await?;
+    backend.try_wait_linearizable().await?;
     loop {
         let auth = backend.reader().auth();
         if !auth.enabled() {
@@ -103,10 +103,10 @@ async fn sign(backend: &impl ServerBackend, name: &Bytes, revision: u64) -> Resu
         revision,
     };
     let tokens = backend.authentication().tokens.clone();
-    let signing = backend.offload().compute(move || match &*tokens {
+    let sign_task = backend.offload().compute(move || match &*tokens {
         Tokens::Jwt(tokens) => tokens.sign(&claims, SystemTime::now()),
         Tokens::Simple(_) | Tokens::None => None,
     });
-    let token = signing.await?.map(Bytes::from);
+    let token = sign_task.await?.map(Bytes::from);
     token.ok_or_else(|| ServerError::Other("auth: signing a token failed".into()))
 }

@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn flat_short_transactions_are_small() {
+    fn only_short_transactions_without_nesting_count_as_small_requests() {
         use kvstore::pb::etcdserverpb::{
             Compare, PutRequest, RequestOp, TxnRequest, request_op::Request,
         };

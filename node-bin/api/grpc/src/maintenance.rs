@@ -41,12 +41,12 @@ impl<B: ServerBackend> Rpc<'_, B> {
     /// Returns the status of this member.
     pub async fn status(&self, _: StatusRequest) -> Result<StatusResponse> {
         self.user().await?;
-        let raft = self.backend.status();
+        let raft_status = self.backend.status();
         let reader = self.backend.reader();
         let membership = reader.membership();
         let storage_version = self.backend.storage_version();
         let mut errors = Vec::new();
-        if raft.leader.is_none() {
+        if raft_status.leader.is_none() {
             errors.push(ServerError::NoLeader.to_string());
         }
         let fault = self.backend.trouble();
@@ -56,10 +56,10 @@ impl<B: ServerBackend> Rpc<'_, B> {
             header: self.current_header(),
             version: self.services.options.version.to_string(),
             db_size: saturating_i64(reader.size()),
-            leader: raft.leader.map_or(0, |leader| leader.0),
-            raft_index: raft.committed,
-            raft_term: raft.term,
-            raft_applied_index: raft.applied,
+            leader: raft_status.leader.map_or(0, |leader| leader.0),
+            raft_index: raft_status.committed,
+            raft_term: raft_status.term,
+            raft_applied_index: raft_status.applied,
             errors,
             db_size_in_use: saturating_i64(reader.size_in_use()),
             is_learner: self.backend.is_learner(),
@@ -89,7 +89,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         });
         // If something is blocking the defragmentation, report it just before the deadline, while the client is still
         // waiting. The defragmentation continues regardless.
-        let report_deadline = self.caller.deadline().map(|deadline| {
+        let report_deadline = self.client.deadline().map(|deadline| {
             let remaining = deadline.saturating_duration_since(Instant::now());
             deadline - DEADLINE_MARGIN.min(remaining / 4)
         });
@@ -120,7 +120,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
     ) -> Result<()> {
         self.admin().await?;
         let _permit = self
-            .caller
+            .client
             .account()
             .acquire(Kind::Whole, BUFFERED_BYTES)
             .await?;
@@ -149,11 +149,11 @@ impl<B: ServerBackend> Rpc<'_, B> {
         self.admin().await?;
         self.commit_database().await?;
         let reader = self.backend.reader();
-        let hashing =
+        let hash_future =
             self.backend
                 .offload()
                 .try_read_with_permit(reader, ready(Ok(())), Reader::hash);
-        let (hash, revision) = hashing.await?;
+        let (hash, revision) = hash_future.await?;
         Ok(HashResponse {
             header: self.header_at(revision),
             hash,
@@ -193,8 +193,8 @@ impl<B: ServerBackend> Rpc<'_, B> {
     /// Transfers leadership to another member. Only the leader can do this.
     pub async fn move_leader(&self, request: MoveLeaderRequest) -> Result<MoveLeaderResponse> {
         self.admin().await?;
-        let raft = self.backend.status();
-        if raft.leader != Some(raft.id) {
+        let raft_status = self.backend.status();
+        if raft_status.leader != Some(raft_status.id) {
             return Err(ServerError::NotLeader);
         }
         let target = MemberId(request.target_id);

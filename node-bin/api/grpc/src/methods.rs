@@ -13,9 +13,9 @@
 //! A `ServerStream` handler takes `request: Q` instead of `requests`. Read with `requests.next()` and write with
 //! `responses.send(&response)`, which waits if the client is slow. The stream ends with the handler's result. It is
 //! also closed if the server shuts down, or if the client requires a leader and there is none.
-//! A `BidiStream` handler counts its own requests for `etcdctl top`; see the `counting` module.
+//! A `BidiStream` handler counts its own requests for `etcdctl top`; see the `load_accounting` module.
 //!
-//! The `call` module handles everything that all methods have in common, such as metrics and the leader check. Each
+//! The `rpc` module handles everything that all methods have in common, such as metrics and the leader check. Each
 //! handler checks the client's permissions itself, using the methods on [`Rpc`].
 
 use std::{net::SocketAddr, pin::pin, sync::Arc, time::Duration};
@@ -88,7 +88,7 @@ macro_rules! serve {
         let call = Rpc::new($services, $caller);
         let function = async |request| {
             let served = async { call.$function(request).await.map_err(strip_status_code) };
-            call.unless_behind($method.properties.when_behind, served)
+            call.run_unless_behind($method.properties.when_behind, served)
                 .await
         };
         Box::pin(call.unary($method, $requests, function)).await
@@ -114,10 +114,10 @@ macro_rules! serve {
                 let request = requests.single().await?;
                 let call = Rpc::new(&services, &caller);
                 let mut counted = call.count(responses.method(), Message::encoded_len(&request));
-                counted.decoded(&request);
+                counted.record_request(&request);
                 let take_sent = responses.sent_bytes();
                 let handler = pin!(call.$function(request, responses));
-                counted.stream(handler, take_sent).await
+                counted.run_stream(handler, take_sent).await
             })
             .map(MaybeChunked::Complete)
     }};
@@ -138,7 +138,7 @@ kvstore::pb::with_method_table!(methods);
 /// A gRPC request whose messages have not been read yet.
 pub struct GrpcRequest {
     path: Uri,
-    caller: Result<ClientContext>,
+    client_context: Result<ClientContext>,
     messages: RequestMessages,
 }
 
@@ -151,7 +151,7 @@ impl GrpcRequest {
     /// The client's address, unless the request's metadata is malformed.
     #[doc(hidden)]
     pub fn remote(&self) -> Option<SocketAddr> {
-        self.caller.as_ref().ok().map(ClientContext::remote)
+        self.client_context.as_ref().ok().map(ClientContext::remote)
     }
 }
 
@@ -162,7 +162,7 @@ impl<B: ServerBackend> Services<B> {
         let frames = FrameReader::new(body, self.options.receive_max).with_encoding(&head.headers);
         GrpcRequest {
             path: head.uri,
-            caller: ClientContext::new(client, head.headers),
+            client_context: ClientContext::new(client, head.headers),
             messages: RequestMessages::Grpc(frames),
         }
     }
@@ -178,13 +178,13 @@ impl<B: ServerBackend> Services<B> {
         let (head, body) = request.into_parts();
         let frames =
             FrameReader::with_account(&head.headers, body, self.options.receive_max, account);
-        let mut caller = ClientContext::new(client, head.headers);
-        if let Ok(caller) = &mut caller {
-            caller.charge_to(account);
+        let mut client_context = ClientContext::new(client, head.headers);
+        if let Ok(client_context) = &mut client_context {
+            client_context.charge_to(account);
         }
         GrpcRequest {
             path: head.uri,
-            caller,
+            client_context,
             messages: RequestMessages::Grpc(frames),
         }
     }
@@ -194,10 +194,11 @@ impl<B: ServerBackend> Services<B> {
     /// Every function on the request path borrows the request. Taking it by value would add another copy of it to the
     /// RPC's future, and the whole future is copied when the RPC starts.
     pub async fn grpc(self: &Arc<Self>, request: &mut GrpcRequest) -> Response<ResponseBody> {
-        response::from_maybe_chunked(match &mut request.caller {
-            Ok(caller) => {
+        response::from_maybe_chunked(match &mut request.client_context {
+            Ok(client_context) => {
                 let path = request.path.path();
-                self.handle(path, caller, &mut request.messages).await
+                self.handle(path, client_context, &mut request.messages)
+                    .await
             }
             Err(error) => Err(error.clone()),
         })
@@ -208,13 +209,13 @@ impl<B: ServerBackend> Services<B> {
     pub async fn call(
         self: &Arc<Self>,
         path: &str,
-        caller: &mut ClientContext,
+        client_context: &mut ClientContext,
         requests: &mut RequestMessages,
     ) -> Result<Reply> {
-        caller.closes_idle_watch = true;
-        match self.handle(path, caller, requests).await? {
+        client_context.closes_idle_watch = true;
+        match self.handle(path, client_context, requests).await? {
             MaybeChunked::Complete(reply) => Ok(reply),
-            MaybeChunked::Chunked(pieces) => pieces.read_to_end().await.map(Reply::One),
+            MaybeChunked::Chunked(chunks) => chunks.read_to_end().await.map(Reply::One),
         }
     }
 
@@ -234,7 +235,7 @@ impl<B: ServerBackend> Services<B> {
     pub async fn handle(
         self: &Arc<Self>,
         path: &str,
-        caller: &mut ClientContext,
+        client_context: &mut ClientContext,
         requests: &mut RequestMessages,
     ) -> Result<MaybeChunked<Reply>> {
         let method = self
@@ -242,20 +243,20 @@ impl<B: ServerBackend> Services<B> {
             .method(path)
             .ok_or_else(|| unknown_method_error(path))?;
         if let Some(tracer) = &self.tracer {
-            caller.trace(tracer, method.path);
+            client_context.trace(tracer, method.path);
         }
-        caller.charge_to(&self.local_account);
-        let account = caller.account();
+        client_context.charge_to(&self.local_account);
+        let account = client_context.account();
         let record_error = |error: ServerError| {
-            self.count_unread(path, caller.remote());
+            self.count_unread(path, client_context.remote());
             match error {
                 ServerError::TooManyRequests => self.reject(path),
                 error => error,
             }
         };
         if !account.may_respond() && method.properties.traffic != Traffic::Urgent {
-            let drained = Box::pin(account.wait_for_capacity()).await;
-            drained.map_err(|error| record_error(error.into()))?;
+            let capacity_result = Box::pin(account.wait_for_capacity()).await;
+            capacity_result.map_err(|error| record_error(error.into()))?;
         }
         // These variables hold the request's memory permit until the RPC completes.
         let (_source, _permit);
@@ -264,7 +265,7 @@ impl<B: ServerBackend> Services<B> {
             let is_large = is_large_request(path, &message);
             let length = message.len();
             let source = std::mem::replace(requests, RequestMessages::Read(message));
-            if method.properties.traffic == Traffic::Contest {
+            if method.properties.traffic == Traffic::Blocking {
                 _permit = account.charge(Kind::Arrived, length);
                 drop(source);
             } else {
@@ -273,14 +274,18 @@ impl<B: ServerBackend> Services<B> {
             if is_large {
                 let services = Arc::clone(self);
                 let method = Arc::clone(method);
-                let caller = caller.clone();
+                let client_context = client_context.clone();
                 let mut requests = requests.take();
-                let rpc = async move { services.serve(&method, &caller, &mut requests).await };
+                let rpc = async move {
+                    services
+                        .serve(&method, &client_context, &mut requests)
+                        .await
+                };
                 // Boxed so that it does not inflate the future of every RPC.
                 return Box::pin(self.backend.offload().serve(rpc)).await?;
             }
         }
-        self.serve(method, caller, requests).await
+        self.serve(method, client_context, requests).await
     }
 }
 
@@ -344,9 +349,9 @@ mod tests {
 
     #[test]
     fn dispatch_supports_the_when_behind_policy_of_every_method() {
-        for ((path, flow), mode) in METHODS.iter().zip(MODES) {
+        for ((path, rpc_type), mode) in METHODS.iter().zip(MODES) {
             let continues = Properties::of(path).expect(path).when_behind == WhenBehind::Continues;
-            let is_interruptible = *flow != RpcType::Unary || *mode == "uncoded";
+            let is_interruptible = *rpc_type != RpcType::Unary || *mode == "uncoded";
             assert!(continues || is_interruptible, "{path}");
         }
     }

@@ -260,24 +260,25 @@ impl GrpcMetrics {
         methods: &[(&'static str, RpcType)],
         detail: MetricsDetail,
     ) -> GrpcMetrics {
-        let known = methods
+        let known_methods = methods
             .iter()
             .filter_map(|(path, rpc_type)| Some((*path, *rpc_type, *Properties::of(path)?)));
-        let methods = known
-            .zip(0..=u8::MAX)
-            .map(|((path, rpc_type, properties), index)| {
-                Arc::new(MethodMetrics::register(
-                    recorder, detail, path, rpc_type, properties, index,
-                ))
-            });
+        let methods =
+            known_methods
+                .zip(0..=u8::MAX)
+                .map(|((path, rpc_type, properties), index)| {
+                    Arc::new(MethodMetrics::register(
+                        recorder, detail, path, rpc_type, properties, index,
+                    ))
+                });
         GrpcMetrics {
             methods: methods.collect(),
             watch: (detail == MetricsDetail::Extensive).then(|| WatchSeconds::register(recorder)),
         }
     }
 
-    /// Returns the name of the method with this index. Only the health service is named too, because it has its own
-    /// `Watch`.
+    /// Returns the name of the method with this index. Only health methods include the service name, because the health
+    /// service also has a `Watch` method.
     pub(super) fn method_name(&self, index: u8) -> &'static str {
         let path = self.methods[usize::from(index)].path;
         let name = path.strip_prefix("/grpc.health.v1.");

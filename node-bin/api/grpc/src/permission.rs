@@ -17,8 +17,8 @@ impl<B: ServerBackend> Rpc<'_, B> {
     /// Returns `InvalidAuthToken`, or a timeout if this member is too far behind to know the token yet.
     pub async fn identify(&self) -> Result<Identity> {
         let user =
-            try_identify(self.backend, self.caller.token(), self.caller.common_name()).await?;
-        self.caller.set_user(&user.username);
+            try_identify(self.backend, self.client.token(), self.client.common_name()).await?;
+        self.client.set_user(&user.username);
         Ok(user)
     }
 
@@ -54,7 +54,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         }
         // This member's state may be stale: the permission may have just been granted, or an alarm cleared, through
         // another member. Catch up with all committed entries and check again.
-        Box::pin(self.backend.try_linearizable()).await?;
+        Box::pin(self.backend.try_wait_linearizable()).await?;
         let user = self.identify().await?;
         reader.permit(&user, &operation)?;
         Ok(user)

@@ -30,16 +30,16 @@ impl<'a, B: ServerBackend> Rpc<'a, B> {
     /// Waits for a proposal permit, then calls [`ServerBackend::try_propose_as`]. If the RPC is being traced, span
     /// events are recorded before and after the proposal.
     pub(crate) async fn try_propose_as(&self, user: Identity, request: Request) -> ProposalResult {
-        let bytes = match self.caller.always_counts_writes {
+        let bytes = match self.client.always_counts_writes {
             true => payload_size(&request).max(UNCOUNTED_PROPOSAL_BYTES),
             false => payload_size(&request),
         };
-        let account = self.caller.account();
+        let account = self.client.account();
         let permit = account.acquire_proposal_permit(bytes, limits::is_urgent(&request));
         let permit = permit
             .await
             .map_err(|error| self.diagnose_permit_error(error))?;
-        let span = self.caller.span();
+        let span = self.client.span();
         if let Some(span) = span {
             span.event("Send raft proposal");
         }

@@ -38,9 +38,9 @@ impl<B: ServerBackend> Rpc<'_, B> {
     ) -> Result<()> {
         check::range(&request)?;
         check_order(&request)?;
-        let _step = self.start_step_span(&Streamed(&request));
+        let _span = self.start_step_span(&Streamed(&request));
         if !request.serializable {
-            self.backend.try_linearizable().await?;
+            self.backend.try_wait_linearizable().await?;
         }
         let user = self.authorize_read(Operation::Range(&request)).await?;
         let mut parts = Parts::new(request);
@@ -57,7 +57,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
                 }
             };
             let permit = self
-                .caller
+                .client
                 .account()
                 .acquire(Kind::Answer, PART_BYTES)
                 .await?;
@@ -90,7 +90,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
 
 /// Rejects sort orders and revision filters that cannot be streamed. Parts are always sent in key order.
 fn check_order(request: &RangeRequest) -> Result<()> {
-    let by_key = request.sort_order == SortOrder::None as i32
+    let is_key_order = request.sort_order == SortOrder::None as i32
         || (request.sort_order == SortOrder::Ascend as i32
             && request.sort_target == SortTarget::Key as i32);
     let bounds = [
@@ -99,7 +99,7 @@ fn check_order(request: &RangeRequest) -> Result<()> {
         request.min_create_revision,
         request.max_create_revision,
     ];
-    let unsupported = match (by_key, bounds == [0; 4]) {
+    let unsupported = match (is_key_order, bounds == [0; 4]) {
         (true, true) => return Ok(()),
         (false, _) => "custom sort orders",
         (true, false) => "revision filters",
@@ -113,24 +113,24 @@ struct Parts {
     /// Request for the next part; `None` after the last.
     next: Option<RangeRequest>,
     /// Number of keys that may still be sent.
-    remaining: i64,
-    sent: i64,
+    remaining_keys: i64,
+    sent_keys: i64,
     /// Revision of the store when the first part was read.
     revision: i64,
 }
 
 impl Parts {
     fn new(mut request: RangeRequest) -> Parts {
-        let remaining = if request.limit > 0 {
+        let remaining_keys = if request.limit > 0 {
             request.limit
         } else {
             i64::MAX
         };
-        request.limit = FIRST_PART_KEYS.min(remaining);
+        request.limit = FIRST_PART_KEYS.min(remaining_keys);
         Parts {
             next: Some(request),
-            remaining,
-            sent: 0,
+            remaining_keys,
+            sent_keys: 0,
             revision: 0,
         }
     }
@@ -149,9 +149,9 @@ impl Parts {
         if request.count_only {
             return None;
         }
-        let keys = response.kvs.len() as i64;
-        self.sent += keys;
-        self.remaining -= keys;
+        let key_count = response.kvs.len() as i64;
+        self.sent_keys += key_count;
+        self.remaining_keys -= key_count;
         let rest = response.kvs.last().filter(|_| response.more);
         let rest = rest.map(|last| RangeRequest {
             key: Bytes::from([&last.key, &[0][..]].concat()),
@@ -161,10 +161,10 @@ impl Parts {
             },
             ..request.clone()
         });
-        if let Some(rest) = rest.clone().filter(|_| self.remaining > 0) {
-            let keys = next_part_limit(request.limit, response.encoded_len());
+        if let Some(rest) = rest.clone().filter(|_| self.remaining_keys > 0) {
+            let next_limit = next_part_limit(request.limit, response.encoded_len());
             self.next = Some(RangeRequest {
-                limit: keys.min(self.remaining),
+                limit: next_limit.min(self.remaining_keys),
                 ..rest
             });
             *response = RangeResponse {
@@ -174,7 +174,7 @@ impl Parts {
             return None;
         }
         response.header = Some(ResponseHeader::default());
-        response.count = self.sent;
+        response.count = self.sent_keys;
         rest.map(|rest| RangeRequest {
             limit: 0,
             count_only: true,
@@ -184,13 +184,13 @@ impl Parts {
 }
 
 /// Chooses the number of keys for the next part, based on the previous part's key count and size in bytes.
-fn next_part_limit(keys: i64, bytes: usize) -> i64 {
+fn next_part_limit(key_count: i64, bytes: usize) -> i64 {
     if bytes < PART_BYTES / 2 {
-        keys.saturating_mul(2)
+        key_count.saturating_mul(2)
     } else if bytes > PART_BYTES * 2 {
-        (keys / 2).max(1)
+        (key_count / 2).max(1)
     } else {
-        keys
+        key_count
     }
 }
 
@@ -200,10 +200,10 @@ mod tests {
 
     use super::*;
 
-    /// Simulates reading `keys` keys from a store at revision 9. Returns the number of keys in each part, and the last
+    /// Simulates reading `key_count` keys from a store at revision 9. Returns the number of keys in each part, and the last
     /// part.
-    fn read(keys: usize, mut parts: Parts) -> (Vec<usize>, RangeResponse) {
-        let names: Vec<Bytes> = (0..keys).map(|i| format!("k{i:04}").into()).collect();
+    fn read(key_count: usize, mut parts: Parts) -> (Vec<usize>, RangeResponse) {
+        let names: Vec<Bytes> = (0..key_count).map(|i| format!("k{i:04}").into()).collect();
         let mut sizes = Vec::new();
         loop {
             let request = parts.next_request().unwrap();

@@ -65,13 +65,13 @@ impl SlowThresholds {
 pub struct Record {
     method: Arc<MethodMetrics>,
     remote: SocketAddr,
-    slow: SlowThresholds,
+    slow_thresholds: SlowThresholds,
     started_at: Instant,
     /// The start of the encoded request. It shares the message's buffer, which the decoded request keeps alive anyway.
     request: Bytes,
     request_bytes: usize,
     /// If the request is a read, the prefix that etcd uses when logging it. Reads do not go through the Raft log.
-    read: Option<&'static str>,
+    read_log_prefix: Option<&'static str>,
     /// Set if the RPC is being traced.
     span: Option<Arc<CallSpan>>,
     is_finished: bool,
@@ -80,16 +80,20 @@ pub struct Record {
 impl Record {
     /// Counts an RPC as started.
     #[inline]
-    pub fn start(method: &Arc<MethodMetrics>, remote: SocketAddr, slow: SlowThresholds) -> Record {
+    pub fn start(
+        method: &Arc<MethodMetrics>,
+        remote: SocketAddr,
+        slow_thresholds: SlowThresholds,
+    ) -> Record {
         method.started();
         Record {
             method: Arc::clone(method),
             remote,
-            slow,
+            slow_thresholds,
             started_at: Instant::now(),
             request: Bytes::new(),
             request_bytes: 0,
-            read: None,
+            read_log_prefix: None,
             span: None,
             is_finished: false,
         }
@@ -108,7 +112,7 @@ impl Record {
         self.method.received(message.len());
         self.request_bytes = message.len();
         self.request = message.slice(..message.len().min(MAX_LOGGED_REQUEST_BYTES));
-        self.read = read_kind(request);
+        self.read_log_prefix = read_log_prefix(request);
     }
 
     /// Records that a unary RPC succeeded, along with the size of its response.
@@ -140,23 +144,25 @@ impl Record {
             return;
         }
         if code != Code::InvalidArgument {
-            (self.method).requested(self.read.is_some(), error.is_none(), elapsed);
+            (self.method).requested(self.read_log_prefix.is_some(), error.is_none(), elapsed);
         }
         let is_sampled = |sampler: &Sampler| sampler.takes(self.started_at + elapsed);
         if elapsed > TRACED_AFTER && is_sampled(&TRACE_SAMPLER) {
             self.log_trace(elapsed);
         }
-        let slow_read = self.read.filter(|_| elapsed > self.slow.read);
+        let slow_read = self
+            .read_log_prefix
+            .filter(|_| elapsed > self.slow_thresholds.read);
         if slow_read.is_some() {
             self.method.slow_reads.increment(1);
         }
-        if let Some(kind) = slow_read.filter(|_| is_sampled(&SLOW_READ_SAMPLER)) {
+        if let Some(log_prefix) = slow_read.filter(|_| is_sampled(&SLOW_READ_SAMPLER)) {
             let count = response.returned;
             let error = error.map(ToString::to_string);
             tracing::warn!(
                 took = duration::format(elapsed),
-                expected_duration = duration::format(self.slow.read),
-                prefix = kind,
+                expected_duration = duration::format(self.slow_thresholds.read),
+                prefix = log_prefix,
                 request = self.format_request(),
                 response = format!("range_response_count:{count} size:{response_bytes}"),
                 error,
@@ -185,7 +191,7 @@ impl Record {
                 )
             }};
         }
-        if elapsed > self.slow.call && is_sampled(&SLOW_RPC_SAMPLER) {
+        if elapsed > self.slow_thresholds.call && is_sampled(&SLOW_RPC_SAMPLER) {
             log_stats!(warn);
         } else if tracing::enabled!(tracing::Level::DEBUG) {
             log_stats!(debug);
@@ -227,7 +233,7 @@ impl Drop for Record {
 
 /// Returns the prefix that etcd logs for a read, or `None` for other requests.
 #[inline]
-fn read_kind(request: &dyn Any) -> Option<&'static str> {
+fn read_log_prefix(request: &dyn Any) -> Option<&'static str> {
     if request.is::<RangeRequest>() {
         return Some("read-only range ");
     }

@@ -35,7 +35,7 @@ static HEADERS: LazyLock<HeaderMap> = LazyLock::new(|| {
 static SUCCESS_TRAILERS: LazyLock<HeaderMap> = LazyLock::new(|| trailers(Code::Ok, ""));
 
 /// The ASCII characters that gRPC requires to be escaped in a status message. tonic also escapes spaces and punctuation.
-const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+const STATUS_ESCAPE_SET: &AsciiSet = &CONTROLS.add(b'%');
 
 /// Converts the result of an RPC to a gRPC response.
 pub fn grpc(outcome: Result<Reply>) -> Response<ResponseBody> {
@@ -176,7 +176,7 @@ fn error_trailers(error: ServerError) -> HeaderMap {
 /// Builds the trailers for a status. The message is included even if it is empty.
 #[doc(hidden)]
 pub fn trailers(code: Code, message: &str) -> HeaderMap {
-    let mut escaped = utf8_percent_encode(message, ESCAPED).to_string();
+    let mut escaped = utf8_percent_encode(message, STATUS_ESCAPE_SET).to_string();
     // HTTP/2 forbids a space at either end of a value, and nghttp2 enforces that.
     if escaped.starts_with(' ') {
         escaped.replace_range(..1, "%20");

@@ -56,18 +56,18 @@ impl<B: ServerBackend> Rpc<'_, B> {
         F: Future<Output = Result<A>>,
     {
         let services = self.services;
-        let client = self.caller;
+        let client = self.client;
         let message = requests.only().await?;
-        let mut counted = self.count(method, message.len());
+        let mut counted_request = self.count(method, message.len());
         if TypeId::of::<Q>() == TypeId::of::<TxnRequest>() {
             check::encoded_txn(&message, services.options.txn_ops_max)?;
         }
         let request: Q = frames::decode(message.clone())?;
-        counted.decoded(&request);
+        counted_request.record_request(&request);
         let record = Record::start(method, client.remote(), services.options.slow);
         let mut record = record.with_span(client.span());
         record.received(message, &request);
-        let handling = async {
+        let handle_request = async {
             services.admit(method, client, &request)?;
             let handler = pin!(service(request));
             let response = match client.deadline().map(|deadline| (Instant::now(), deadline)) {
@@ -93,23 +93,23 @@ impl<B: ServerBackend> Rpc<'_, B> {
             let summary = response.summary();
             let message = if response.is_large() {
                 // The response is also dropped on the offload thread, because freeing it takes as long as encoding it.
-                let encoding = self.backend.offload().compute(move || response.encode());
-                Box::pin(encoding).await?
+                let encode_task = self.backend.offload().compute(move || response.encode());
+                Box::pin(encode_task).await?
             } else {
                 response.encode()
             };
             let length = message.len() - PREFIX_BYTES;
             Ok((MaybeChunked::Complete(Reply::One(message)), length, summary))
         };
-        match handling.await {
+        match handle_request.await {
             // As in etcd, the recorded duration excludes the time that the client takes to read the response.
             Ok((reply, length, summary)) => {
-                counted.responded::<Q>(length);
+                counted_request.record_unary_success::<Q>(length);
                 record.succeeded(length, summary);
                 Ok(reply)
             }
             Err(error) => {
-                counted.failed(&error);
+                counted_request.record_failure(&error);
                 record.failed(&error);
                 Err(error)
             }
@@ -133,22 +133,23 @@ impl<B: ServerBackend> Rpc<'_, B> {
 
     /// Runs an RPC that waits for changes to the store. The RPC fails if the member is already behind the cluster, or
     /// falls behind while the RPC is waiting.
-    pub(super) async fn unless_behind<A>(
+    pub(super) async fn run_unless_behind<A>(
         &self,
-        rule: WhenBehind,
+        policy: WhenBehind,
         rpc: impl Future<Output = Result<A>>,
     ) -> Result<A> {
         let interruptions = &self.services.interruptions;
-        if let Some(error) = interruptions.rejection(rule) {
+        if let Some(error) = interruptions.rejection(policy) {
             return Err(error);
         }
         // During shutdown, RPCs in progress are allowed to finish.
-        let behind = interruptions.interrupted(rule);
-        let behind = async { Some(behind.await).filter(|error| *error != ServerError::Stopped) };
+        let interrupted = interruptions.interrupted(policy);
+        let fell_behind =
+            async { Some(interrupted.await).filter(|error| *error != ServerError::Stopped) };
         tokio::select! {
             biased;
             outcome = rpc => outcome,
-            Some(error) = behind => Err(error),
+            Some(error) = fell_behind => Err(error),
         }
     }
 }
@@ -167,22 +168,22 @@ impl<B: ServerBackend> Services<B> {
     {
         let record = Record::start(method, client.remote(), self.options.slow);
         let mut record = record.with_span(client.span());
-        let rule = method.properties.when_behind;
+        let policy = method.properties.when_behind;
         let traffic = method.properties.traffic;
-        let admitted = self.admit(method, &client, &());
-        if let Some(error) = admitted
+        let admission = self.admit(method, &client, &());
+        if let Some(error) = admission
             .err()
-            .or_else(|| self.interruptions.rejection(rule))
+            .or_else(|| self.interruptions.rejection(policy))
         {
             self.count_unread(method.path, client.remote());
             record.failed(&error);
             return Err(error);
         }
         let backend = Arc::clone(&self.backend);
-        let delay = self.options.election_timeout;
-        let interrupted = self
-            .interruptions
-            .stream_interrupted(method, &client, backend, delay);
+        let election_timeout = self.options.election_timeout;
+        let interrupted =
+            self.interruptions
+                .stream_interrupted(method, &client, backend, election_timeout);
         let account = (traffic == Traffic::Events).then(|| client.account().clone());
         let run = |responses| {
             let service = serve(client, responses);
@@ -198,7 +199,7 @@ impl<B: ServerBackend> Services<B> {
             }
         };
         let mut stream = ReplyStream::new(record, Arc::clone(method), run);
-        stream.is_open_ended = traffic != Traffic::Plain;
+        stream.is_open_ended = traffic != Traffic::Normal;
         if let Some(account) = account {
             stream.set_account(account);
         }
@@ -215,7 +216,7 @@ impl<B: ServerBackend> Services<B> {
         let is_served_by_learners = || match method.properties.at_learner {
             AtLearner::Serves => true,
             AtLearner::Serializable => request.downcast_ref().is_some_and(is_serializable),
-            AtLearner::Refuses => false,
+            AtLearner::Rejects => false,
         };
         if self.backend.is_learner() && !is_served_by_learners() {
             return Err(ServerError::NotSupportedForLearner);

@@ -153,11 +153,11 @@ impl<B: ServerBackend> Services<B> {
         })
     }
 
-    /// Closes client streams when the member cannot keep up with the cluster. `behind` is the fault that caused this.
-    /// Pass `None` to accept new streams again.
+    /// Closes client streams when the member cannot keep up with the cluster. `fault` is the cause. Pass `None` to
+    /// accept new streams again.
     #[doc(hidden)]
-    pub fn close_streams_while_behind(&self, behind: Option<Fault>) {
-        self.interruptions.set_behind(behind);
+    pub fn close_streams_while_behind(&self, fault: Option<Fault>) {
+        self.interruptions.set_behind(fault);
     }
 
     /// Updates the status that the health service reports.
@@ -177,25 +177,25 @@ impl<B: ServerBackend> Services<B> {
 pub struct Rpc<'a, B> {
     pub(super) services: &'a Arc<Services<B>>,
     pub(super) backend: &'a B,
-    pub(super) caller: &'a ClientContext,
+    pub(super) client: &'a ClientContext,
 }
 
 impl<'a, B: ServerBackend> Rpc<'a, B> {
-    pub(super) fn new(services: &'a Arc<Services<B>>, caller: &'a ClientContext) -> Rpc<'a, B> {
+    pub(super) fn new(services: &'a Arc<Services<B>>, client: &'a ClientContext) -> Rpc<'a, B> {
         let backend = &*services.backend;
         Rpc {
             services,
             backend,
-            caller,
+            client,
         }
     }
 
     /// Lets the client port reset this RPC if it stalls while its watch stream keeps other watchers waiting. This lasts
     /// until the returned guard is dropped.
-    pub(super) fn add_holder(&self, stream: &Arc<WatchStream>) -> Arc<dyn Send + Sync> {
+    pub(super) fn register_watch_stream(&self, stream: &Arc<WatchStream>) -> Arc<dyn Send + Sync> {
         let stream = Arc::clone(stream);
         let blocks_others = Arc::new(move || stream.blocks_others());
-        self.caller.account().add_holder(&blocks_others);
+        self.client.account().add_holder(&blocks_others);
         blocks_others
     }
 
@@ -210,7 +210,7 @@ impl<'a, B: ServerBackend> Rpc<'a, B> {
 
     /// Starts a child span if the RPC is being traced. It is boxed so that it does not inflate the future of every RPC.
     pub(super) fn start_step_span(&self, request: &impl Step) -> Option<Box<StepSpan>> {
-        let span = self.caller.span()?;
+        let span = self.client.span()?;
         Some(Box::new(span.step(request)))
     }
 

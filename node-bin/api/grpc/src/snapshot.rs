@@ -50,8 +50,8 @@ pub(crate) async fn send_database(
     let mut chunk;
     (reader, chunk) = reader.next_chunk(offload).await?;
     while !chunk.is_empty() {
-        let sending = responses.send_encoded(chunk);
-        let (next, ()) = tokio::try_join!(reader.next_chunk(offload), sending)?;
+        let send_future = responses.send_encoded(chunk);
+        let (next, ()) = tokio::try_join!(reader.next_chunk(offload), send_future)?;
         (reader, chunk) = next;
     }
     let checksum_response = SnapshotResponse {

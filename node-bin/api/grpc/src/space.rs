@@ -16,7 +16,7 @@ use super::{
 
 impl<B: ServerBackend> Rpc<'_, B> {
     /// Enforces the `--quota-prefix` limits.
-    pub(super) async fn admit(&self, operation: Operation<'_>) -> Result<()> {
+    pub(super) async fn check_prefix_quotas(&self, operation: Operation<'_>) -> Result<()> {
         let Some(limits) = self.services.prefix_limits.get() else {
             return Ok(());
         };
@@ -41,8 +41,9 @@ impl<B: ServerBackend> Rpc<'_, B> {
         }
         let local_id = self.backend.status().id;
         let alarm = AlarmType::Nospace;
-        let is_raised =
-            |raised: &AlarmMember| (raised.member_id, raised.alarm()) == (local_id.0, alarm);
+        let is_raised = |active_alarm: &AlarmMember| {
+            (active_alarm.member_id, active_alarm.alarm()) == (local_id.0, alarm)
+        };
         if !reader.alarms().iter().any(is_raised)
             // If raising the alarm fails, the client is not told. The next request that exceeds the quota will try
             // again.

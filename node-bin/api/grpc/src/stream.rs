@@ -17,7 +17,7 @@ use node_admission::in_flight::{Account, Kind};
 use prost::Message;
 
 pub use self::send_buffer::Encode;
-use self::send_buffer::{Appended, SendBuffer};
+use self::send_buffer::{AppendOutcome, SendBuffer};
 use super::{
     error::Result,
     frames::{self, RequestMessages},
@@ -41,7 +41,7 @@ impl<Q: Message + Default> Requests<Q> {
         }
     }
 
-    /// Returns the next request, or `NeedsPermit` after the client's last one. This method is cancel-safe.
+    /// Returns the next request, or `None` after the client's last one. This method is cancel-safe.
     ///
     /// # Errors
     /// Fails if the client cancelled the stream or sent a malformed request. The handler should return this error.
@@ -99,9 +99,9 @@ impl<A: Message> Responses<A> {
         let mut permit = None;
         loop {
             match self.send_buffer.append(&mut responses, permit.take())? {
-                Appended::All => break,
-                Appended::Partial => self.send_buffer.wait_until_empty().await,
-                Appended::NeedsPermit(account, length) => {
+                AppendOutcome::All => break,
+                AppendOutcome::Partial => self.send_buffer.wait_until_empty().await,
+                AppendOutcome::NeedsPermit(account, length) => {
                     permit = Some(account.acquire(Kind::Answer, length).await?);
                 }
             }
@@ -322,9 +322,9 @@ mod tests {
             }
         });
         for _ in 0..3 {
-            let unsent = length(next(&mut stream).await);
-            assert!(unsent >= UNSENT_BYTES_MAX);
-            assert!(unsent < UNSENT_BYTES_MAX + framed_len(RESPONSE_BYTES));
+            let unsent_bytes = length(next(&mut stream).await);
+            assert!(unsent_bytes >= UNSENT_BYTES_MAX);
+            assert!(unsent_bytes < UNSENT_BYTES_MAX + framed_len(RESPONSE_BYTES));
         }
     }
 
@@ -357,8 +357,8 @@ mod tests {
         });
         assert!(length(next(&mut stream).await) >= framed_len(1));
         drop(stream);
-        let finished = tokio::time::timeout(Duration::from_secs(20), task_rx.await.unwrap());
-        finished.await.expect("the task goes on").unwrap();
+        let task_result = tokio::time::timeout(Duration::from_secs(20), task_rx.await.unwrap());
+        task_result.await.expect("the task goes on").unwrap();
     }
 
     #[tokio::test]

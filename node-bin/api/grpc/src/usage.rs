@@ -16,8 +16,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
 use super::{
-    counting::REQUEST_WEIGHT,
     error::{Result, ServerError},
+    load_accounting::REQUEST_WEIGHT,
     services::{Rpc, Services},
 };
 use crate::load::{SLOT_DURATION, Sketch, source::Source};

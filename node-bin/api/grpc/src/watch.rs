@@ -20,8 +20,8 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
 use super::{
     error::{Result, ServerError},
+    kv_response::max_unchunked_bytes,
     metrics::MethodMetrics,
-    reading::max_unchunked_bytes,
     services::Rpc,
     stream::{Encode, Requests, Responses},
 };
@@ -41,12 +41,12 @@ impl<B: ServerBackend> Rpc<'_, B> {
         responses: Responses<WatchResponse>,
     ) -> Result<()> {
         let stream = Arc::new(self.backend.watch_hub().open());
-        let _holder = self.add_holder(&stream);
+        let _registration = self.register_watch_stream(&stream);
         let mut progress = self.progress_ticks();
         let mut is_receiving = true;
         // Polling a token takes its lock, so each stream uses its own child token.
         let mut shutdown = pin!(self.services.stop.child_token().cancelled_owned());
-        while is_receiving || !self.caller.closes_idle_watch || !stream.is_idle() {
+        while is_receiving || !self.client.closes_idle_watch || !stream.is_idle() {
             tokio::select! {
                 biased;
                 () = &mut shutdown => {
@@ -63,8 +63,8 @@ impl<B: ServerBackend> Rpc<'_, B> {
                 notification = stream.next_or_broken() => {
                     // This error makes the client resume its watches, on another member if it knows one.
                     let notification = notification.ok_or(RequestError::Unhealthy(Fault::Damaged))?;
-                    let sent = self.send_events(&stream, notification, &responses).await;
-                    self.count_stream_failure("send", "watch", sent)?;
+                    let send_result = self.send_events(&stream, notification, &responses).await;
+                    self.count_stream_failure("send", "watch", send_result)?;
                 }
                 _ = progress.tick() => stream.report_progress(),
             }
@@ -78,14 +78,14 @@ impl<B: ServerBackend> Rpc<'_, B> {
         stream: &WatchStream,
         request: WatchRequest,
     ) {
-        let mut usage = self.count(method, prost::Message::encoded_len(&request));
-        usage.decoded(&request);
+        let mut counted_request = self.count(method, prost::Message::encoded_len(&request));
+        counted_request.record_request(&request);
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => {
                 let user = self.identify().await;
-                let _step = self.start_step_span(&request);
-                let name = self.caller.verified_user().unwrap_or_default();
-                stream.set_client(self.caller.remote().ip(), name);
+                let _span = self.start_step_span(&request);
+                let name = self.client.verified_user().unwrap_or_default();
+                stream.set_client(self.client.remote().ip(), name);
                 let is_created = stream.try_create(request, |key, range_end| {
                     self.check_watch_permission(user, key, range_end)
                         .map_err(cancel_reason)
@@ -98,7 +98,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
             Some(RequestUnion::ProgressRequest(_)) => stream.request_progress(),
             None => {}
         }
-        usage.succeeded(0);
+        counted_request.record_success(0);
     }
 
     /// Checks that the user may read these keys. The check runs only when a watcher is created, so an existing watcher
@@ -124,9 +124,9 @@ impl<B: ServerBackend> Rpc<'_, B> {
     ) -> Result<()> {
         let header = self.backend.header();
         let is_large =
-            |bytes| bytes > SMALL_BYTES && bytes > max_unchunked_bytes(self.caller.account());
+            |bytes| bytes > SMALL_BYTES && bytes > max_unchunked_bytes(self.client.account());
         let mut next = Some(first);
-        let mut sent = 0;
+        let mut sent_count = 0;
         while let Some(notification) = next {
             self.count_events(responses.method(), &notification);
             let latency = self.services.metrics.watch.as_ref();
@@ -146,8 +146,8 @@ impl<B: ServerBackend> Rpc<'_, B> {
             if let Some((latency, started)) = timing {
                 latency.sent(&notification, started.elapsed());
             }
-            sent += 1 + notification.others.len();
-            next = (sent < MAX_MESSAGES_PER_ITERATION)
+            sent_count += 1 + notification.others.len();
+            next = (sent_count < MAX_MESSAGES_PER_ITERATION)
                 .then(|| stream.try_next())
                 .flatten();
         }
@@ -161,16 +161,16 @@ impl<B: ServerBackend> Rpc<'_, B> {
         header: ResponseHeader,
         responses: &Responses<WatchResponse>,
     ) -> Result<()> {
-        let account = self.caller.account();
+        let account = self.client.account();
         let fragment_bytes = self.services.options.receive_max;
         for &watch_id in iter::once(&notification.watch_id).chain(&notification.others) {
-            let single = Notification {
+            let single_notification = Notification {
                 watch_id,
                 others: Vec::new(),
                 revision: notification.revision,
                 content: notification.content.clone(),
             };
-            for message in single.messages(&header, fragment_bytes).iter() {
+            for message in single_notification.messages(&header, fragment_bytes).iter() {
                 let mut cursor = MessageCursor::new(&message);
                 let read = |bytes, buf: &mut BytesMut| cursor.read(bytes, buf);
                 (responses.send_chunked(account, message.encoded_len(), read)).await?;

@@ -131,8 +131,8 @@ pub(super) async fn enforce_access(
         let methods = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
         headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, methods);
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-        let allowed = HeaderValue::from_static("accept, content-type, authorization");
-        headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, allowed);
+        let allowed_headers = HeaderValue::from_static("accept, content-type, authorization");
+        headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, allowed_headers);
     }
     response
 }

@@ -73,7 +73,7 @@ impl ClientState for RunningMember {
             if let Some(fault) = self.trouble() {
                 return Err(MemberError::from(fault).to_string());
             }
-            self.try_linearizable()
+            self.try_wait_linearizable()
                 .await
                 .map_err(|error| error.to_string())?;
         }
@@ -215,11 +215,11 @@ impl<S: ClientState> Endpoints<S> {
     async fn scrape(&self, use_gzip: bool) -> Response {
         let metrics = self.metrics.clone();
         // Rendering takes milliseconds, which would delay other requests.
-        let rendered = tokio::task::spawn_blocking(move || match metrics.render() {
+        let render_task = tokio::task::spawn_blocking(move || match metrics.render() {
             text if use_gzip => gzip(text.as_bytes()),
             text => Ok(text.into_bytes()),
         });
-        let body = match rendered.await.map_err(io::Error::other).flatten() {
+        let body = match render_task.await.map_err(io::Error::other).flatten() {
             Ok(body) => body,
             Err(failure) => return error(StatusCode::INTERNAL_SERVER_ERROR, &failure.to_string()),
         };
@@ -293,7 +293,7 @@ impl<S: ClientState> Endpoints<S> {
             Vec::new()
         };
         let mut report = String::new();
-        let mut failed = false;
+        let mut has_failed = false;
         for check in checks
             .iter()
             .filter(|check| !excluded.contains(&check.as_str()))
@@ -303,19 +303,19 @@ impl<S: ClientState> Endpoints<S> {
             report += &match result {
                 Ok(()) => format!("[+]{} ok\n", check.as_str()),
                 Err(error) => {
-                    failed = true;
+                    has_failed = true;
                     format!("[-]{} failed: {error}\n", check.as_str())
                 }
             };
         }
-        let unknown: Vec<_> = excluded
+        let unknown_checks: Vec<_> = excluded
             .iter()
             .filter(|name| !checks.iter().any(|check| check.as_str() == **name))
             .collect();
-        if !unknown.is_empty() {
-            tracing::warn!(missing_health_checks = ?unknown, "cannot exclude unknown health checks");
+        if !unknown_checks.is_empty() {
+            tracing::warn!(missing_health_checks = ?unknown_checks, "cannot exclude unknown health checks");
         }
-        if failed {
+        if has_failed {
             tracing::error!(
                 path,
                 reason = report,

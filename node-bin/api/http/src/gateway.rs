@@ -81,7 +81,7 @@ pub fn traffic_class(path: &str) -> Traffic {
     match strip_gateway_prefix(path).and_then(routes::method) {
         Some(method) => Traffic::for_path(method.path),
         None if PROBES.iter().any(|probe| path.starts_with(probe)) => Traffic::Urgent,
-        None => Traffic::Plain,
+        None => Traffic::Normal,
     }
 }
 
@@ -90,7 +90,7 @@ async fn handle<B: ServerBackend>(
     Extension(client): Extension<ClientInfo>,
     request: Request,
 ) -> Response<Body> {
-    let errors = ErrorFormat::for_version(services.options.version);
+    let error_format = ErrorFormat::for_version(services.options.version);
     let has_common_name = client
         .common_name
         .as_ref()
@@ -102,7 +102,7 @@ async fn handle<B: ServerBackend>(
     }
     let Some(method) = strip_gateway_prefix(request.uri().path()).and_then(routes::method) else {
         drain(request.into_body()).await;
-        return errors.unary_response(&ServerError::Grpc(Code::NotFound, "Not Found".into()));
+        return error_format.unary_response(&ServerError::Grpc(Code::NotFound, "Not Found".into()));
     };
     if upgrade::is_requested(&request) {
         return upgrade::respond(&request);
@@ -110,7 +110,7 @@ async fn handle<B: ServerBackend>(
     if request.method() != Method::POST {
         drain(request.into_body()).await;
         let message = "Method Not Allowed".into();
-        return errors.unary_response(&ServerError::Grpc(Code::Unimplemented, message));
+        return error_format.unary_response(&ServerError::Grpc(Code::Unimplemented, message));
     }
     let (head, body) = request.into_parts();
     let max_bytes = services.options.receive_max;
@@ -121,45 +121,47 @@ async fn handle<B: ServerBackend>(
             common_name: None,
             ..client
         };
-        let mut caller = ClientContext::new(client, metadata(&head.headers))?;
+        let mut client_context = ClientContext::new(client, metadata(&head.headers))?;
         // Over HTTP/1.1, each concurrent request uses its own connection. Admission control normally exempts a few
         // small writes per connection, so any number of HTTP/1.1 writers could otherwise bypass the limit on in-flight
         // proposals.
-        caller.always_counts_writes =
+        client_context.always_counts_writes =
             head.version < Version::HTTP_2 && Traffic::for_path(method.path) != Traffic::Urgent;
         if let Some(account) = head.extensions.get::<Account>() {
-            caller.charge_to(account);
+            client_context.charge_to(account);
         }
         let reader = request::RequestReader {
             message: method.request,
             max_bytes,
-            account: caller.account().clone(),
+            account: client_context.account().clone(),
         };
         let is_bidirectional =
             method.is_streaming && methods::METHODS.contains(&(method.path, RpcType::BidiStream));
         let mut requests = if is_bidirectional {
             reader.stream(body)
         } else if method.is_streaming {
-            let first = services.stop.run_until_cancelled(reader.read_first(body));
-            let first = first.await.ok_or(ServerError::Stopped)??;
-            RequestMessages::Read(first.unwrap_or_default())
+            let first_message = services.stop.run_until_cancelled(reader.read_first(body));
+            let first_message = first_message.await.ok_or(ServerError::Stopped)??;
+            RequestMessages::Read(first_message.unwrap_or_default())
         } else if head.extensions.get::<upgrade::OverWebSocket>().is_some() {
             // Give up on shutdown, because the client may keep the socket open without ever sending a request.
-            let first = services.stop.run_until_cancelled(reader.read_first(body));
-            let first = first.await.ok_or(ServerError::Stopped)??;
-            RequestMessages::Read(first.ok_or(ServerError::Canceled)?)
+            let first_message = services.stop.run_until_cancelled(reader.read_first(body));
+            let first_message = first_message.await.ok_or(ServerError::Stopped)??;
+            RequestMessages::Read(first_message.ok_or(ServerError::Canceled)?)
         } else {
             let offload = services.backend.offload();
             let result = reader.read_unary(offload, &head.headers, body).await;
-            match result.inspect_err(|_| services.count_unread(method.path, caller.remote())) {
+            match result
+                .inspect_err(|_| services.count_unread(method.path, client_context.remote()))
+            {
                 Err(ServerError::TooManyRequests) => return Err(services.reject(method.path)),
                 result => result?,
             }
         };
         // As in etcd, an error in reading the only request has the same format for every method.
         is_stream_open = method.is_streaming;
-        let response = services.handle(method.path, &mut caller, &mut requests);
-        Ok((response.await?, caller.account().clone()))
+        let response = services.handle(method.path, &mut client_context, &mut requests);
+        Ok((response.await?, client_context.account().clone()))
     };
     let is_chunked = head.version == Version::HTTP_11
         && head.extensions.get::<upgrade::OverWebSocket>().is_none();
@@ -168,22 +170,22 @@ async fn handle<B: ServerBackend>(
             let response = response::coalesced(method.response, *chunks, &account);
             response
                 .await
-                .unwrap_or_else(|error| errors.unary_response(&error))
+                .unwrap_or_else(|error| error_format.unary_response(&error))
         }
-        Ok((MaybeChunked::Chunked(chunks), _)) => response::in_chunks(method.response, *chunks),
+        Ok((MaybeChunked::Chunked(chunks), _)) => response::incremental(method.response, *chunks),
         Ok((MaybeChunked::Complete(Reply::One(framed)), _)) => {
             let offload = services.backend.offload();
             let response = response::unary(offload, method.response, framed, is_chunked);
             response
                 .await
-                .unwrap_or_else(|error| errors.unary_response(&error))
+                .unwrap_or_else(|error| error_format.unary_response(&error))
         }
         Ok((MaybeChunked::Complete(Reply::Stream(reply)), account)) => {
             let offload = services.backend.offload();
-            response::stream(method.response, reply, errors, offload, account).await
+            response::stream(method.response, reply, error_format, offload, account).await
         }
-        Err(error) if is_stream_open => errors.stream_response(&error),
-        Err(error) => errors.unary_response(&error),
+        Err(error) if is_stream_open => error_format.stream_response(&error),
+        Err(error) => error_format.unary_response(&error),
     }
 }
 

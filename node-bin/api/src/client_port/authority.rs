@@ -54,26 +54,26 @@ impl FrameInspector {
     /// Inspects the frames at the start of `bytes`, which must continue where the previous call left off. Returns how
     /// many bytes can be passed on.
     pub(super) fn inspect(&mut self, bytes: &mut [u8]) -> usize {
-        let mut checked = 0;
+        let mut checked_len = 0;
         while self.authority != FirstAuthority::Valid {
-            let skipped = self.bytes_to_skip.min(bytes.len() - checked);
-            self.bytes_to_skip -= skipped;
-            checked += skipped;
-            let rest = &mut bytes[checked..];
+            let skipped_len = self.bytes_to_skip.min(bytes.len() - checked_len);
+            self.bytes_to_skip -= skipped_len;
+            checked_len += skipped_len;
+            let rest = &mut bytes[checked_len..];
             let Some((header, rest)) = rest.split_first_chunk_mut::<FRAME_HEADER_BYTES>() else {
-                return checked;
+                return checked_len;
             };
             let [high, middle, low, kind, flags, ..] = *header;
             let length = u32::from_be_bytes([0, high, middle, low]) as usize;
             if kind == HEADERS && length <= FRAME_BYTES_MAX {
                 let Some(payload) = rest.get_mut(..length) else {
-                    return checked;
+                    return checked_len;
                 };
                 // `:authority` is always in this frame, because it precedes the regular headers. Only those may spill
                 // over into CONTINUATION frames.
-                let replaced =
+                let was_replaced =
                     header_block(flags, payload).is_some_and(hpack::replace_invalid_authority);
-                if replaced {
+                if was_replaced {
                     self.authority = FirstAuthority::Invalid;
                 } else if self.authority == FirstAuthority::Unknown {
                     self.authority = FirstAuthority::Valid;

@@ -87,12 +87,12 @@ pub(super) fn coalesce<T>(io: T, streams: GrpcStreams) -> (CoalescingIo<T>, Outp
         is_responding: false,
         last_read: Instant::now(),
     }));
-    let coalescing = CoalescingIo(Arc::clone(&output));
+    let coalescing_io = CoalescingIo(Arc::clone(&output));
     let output = Output {
         shared: output,
         pong_timer: None,
     };
-    (coalescing, output)
+    (coalescing_io, output)
 }
 
 impl<T: AsyncWrite + Unpin> Output<T> {
@@ -287,8 +287,8 @@ mod tests {
     async fn a_ping_ack_after_a_response_is_delayed_until_the_next_response() {
         let (server, mut client) = tokio::io::duplex(1000);
         let (mut io, mut output) = coalesce(server, GrpcStreams::default());
-        let mut poll_once = |written: &[u8]| {
-            io.write_all(written).now_or_never().unwrap().unwrap();
+        let mut poll_once = |bytes: &[u8]| {
+            io.write_all(bytes).now_or_never().unwrap().unwrap();
             output.after_poll(&mut Context::from_waker(Waker::noop()));
             received(&mut client)
         };
@@ -342,10 +342,10 @@ mod tests {
         const SOCKET_BYTES: usize = 1000;
         let (server, mut client) = tokio::io::duplex(SOCKET_BYTES);
         let mut io = coalesce(server, GrpcStreams::default()).0;
-        let mut accepted = 0;
+        let mut accepted_bytes = 0;
         while let Some(written) = io.write(&FRAME).now_or_never() {
-            accepted += written.unwrap();
-            assert!(accepted < MAX_BUFFERED_BYTES + FRAME.len() + SOCKET_BYTES);
+            accepted_bytes += written.unwrap();
+            assert!(accepted_bytes < MAX_BUFFERED_BYTES + FRAME.len() + SOCKET_BYTES);
         }
         // A shutdown sends the rest of the buffer.
         let mut received = Vec::new();
@@ -354,6 +354,6 @@ mod tests {
             tokio::try_join!(shutdown, client.read_to_end(&mut received))
         };
         tokio::time::timeout(TIMEOUT, drain).await.unwrap().unwrap();
-        assert_eq!(received.len(), accepted);
+        assert_eq!(received.len(), accepted_bytes);
     }
 }

@@ -73,7 +73,7 @@ struct State {
 /// The traffic on a socket so far.
 #[derive(Clone, Copy)]
 pub(super) struct Activity {
-    pub(super) written: u64,
+    pub(super) written_bytes: u64,
     /// When data was last written, or was last seen on its way to the client.
     pub(super) sent_at: Instant,
     pub(super) read_at: Instant,
@@ -82,19 +82,19 @@ pub(super) struct Activity {
 /// The most recent observation of the output.
 struct Sample {
     taken_at: Instant,
-    written: u64,
-    queued: usize,
+    written_bytes: u64,
+    queued_bytes: usize,
     /// `None` if everything had been delivered.
-    waiting: Option<Waiting>,
+    pending_delivery: Option<PendingDelivery>,
 }
 
 #[derive(Clone, Copy)]
-struct Waiting {
+struct PendingDelivery {
     started_at: Instant,
     progressed_at: Instant,
 }
 
-impl Waiting {
+impl PendingDelivery {
     fn undelivered_at(self, now: Instant) -> Undelivered {
         Undelivered {
             age: now - self.started_at,
@@ -109,16 +109,16 @@ impl TrackedSocket {
         let state = Mutex::new(State {
             socket,
             activity: Activity {
-                written: 0,
+                written_bytes: 0,
                 sent_at: now,
                 read_at: now,
             },
             is_blocked: false,
             sample: Sample {
                 taken_at: now,
-                written: 0,
-                queued: 0,
-                waiting: None,
+                written_bytes: 0,
+                queued_bytes: 0,
+                pending_delivery: None,
             },
         });
         Arc::new(TrackedSocket { state, account })
@@ -139,50 +139,54 @@ impl Delivery for TrackedSocket {
     fn undelivered(&self) -> Option<Undelivered> {
         let state = &mut *self.state.lock();
         let now = Instant::now();
-        let last = &state.sample;
-        if let Some(waiting) = last.waiting
-            && now < last.taken_at + SAMPLE_LIFETIME
+        let last_sample = &state.sample;
+        if let Some(pending_delivery) = last_sample.pending_delivery
+            && now < last_sample.taken_at + SAMPLE_LIFETIME
         {
-            return Some(waiting.undelivered_at(now));
+            return Some(pending_delivery.undelivered_at(now));
         }
-        let written = state.activity.written;
-        let is_drained = last.queued == 0 && last.written == written;
-        let queued = if is_drained {
+        let written_bytes = state.activity.written_bytes;
+        let is_drained =
+            last_sample.queued_bytes == 0 && last_sample.written_bytes == written_bytes;
+        let queued_bytes = if is_drained {
             0
         } else {
             state.socket.send_queue_len()
         };
-        let has_progressed = (last.written, last.queued) != (written, queued);
+        let has_progressed =
+            (last_sample.written_bytes, last_sample.queued_bytes) != (written_bytes, queued_bytes);
         let has_chunks = self.account.progress().unwritten.load(Relaxed) > 0;
-        let waiting = (queued > 0 || state.is_blocked || has_chunks).then(|| match last.waiting {
-            Some(waiting) if !has_progressed => waiting,
-            previous => Waiting {
-                started_at: previous.map_or(now, |previous| previous.started_at),
-                progressed_at: now,
-            },
+        let pending_delivery = (queued_bytes > 0 || state.is_blocked || has_chunks).then(|| {
+            match last_sample.pending_delivery {
+                Some(pending_delivery) if !has_progressed => pending_delivery,
+                previous => PendingDelivery {
+                    started_at: previous.map_or(now, |previous| previous.started_at),
+                    progressed_at: now,
+                },
+            }
         });
         state.sample = Sample {
             taken_at: now,
-            written,
-            queued,
-            waiting,
+            written_bytes,
+            queued_bytes,
+            pending_delivery,
         };
-        let waiting = waiting?;
+        let pending_delivery = pending_delivery?;
         state.activity.sent_at = now;
-        Some(waiting.undelivered_at(now))
+        Some(pending_delivery.undelivered_at(now))
     }
 }
 
 struct TrackedIo(Arc<TrackedSocket>);
 
 impl State {
-    fn record_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
-        self.is_blocked = written.is_pending();
-        if let Poll::Ready(Ok(bytes)) = written {
-            self.activity.written += bytes as u64;
+    fn record_write(&mut self, write_result: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        self.is_blocked = write_result.is_pending();
+        if let Poll::Ready(Ok(bytes)) = write_result {
+            self.activity.written_bytes += bytes as u64;
             self.activity.sent_at = Instant::now();
         }
-        written
+        write_result
     }
 }
 
@@ -208,8 +212,8 @@ impl AsyncWrite for TrackedIo {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let mut state = self.0.state.lock();
-        let written = Pin::new(&mut state.socket).poll_write(cx, bytes);
-        state.record_write(written)
+        let write_result = Pin::new(&mut state.socket).poll_write(cx, bytes);
+        state.record_write(write_result)
     }
 
     fn poll_write_vectored(
@@ -218,8 +222,8 @@ impl AsyncWrite for TrackedIo {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let mut state = self.0.state.lock();
-        let written = Pin::new(&mut state.socket).poll_write_vectored(cx, slices);
-        state.record_write(written)
+        let write_result = Pin::new(&mut state.socket).poll_write_vectored(cx, slices);
+        state.record_write(write_result)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -156,12 +156,12 @@ impl Splitter {
         let cursors = &mut self.streams.0.lock().cursors;
         // The offset of the last header in `output`, if its frame continues in the next slice. It is forgotten after
         // this write, because the header may then be sent.
-        let mut unfinished = None;
+        let mut open_header_offset = None;
         for slice in slices {
             let mut bytes = &**slice;
             while !bytes.is_empty() {
                 if self.remaining == 0 {
-                    unfinished = None;
+                    open_header_offset = None;
                     let count = bytes.len().min(HEADER_BYTES - self.header_bytes);
                     self.header[self.header_bytes..][..count].copy_from_slice(&bytes[..count]);
                     self.header_bytes = (self.header_bytes + count) % HEADER_BYTES;
@@ -189,14 +189,14 @@ impl Splitter {
                 let cursor = cursors.entry(u32::from_be_bytes(id)).or_default();
                 while !payload.is_empty() {
                     let (part, rest) = payload.split_at(cursor.advance(payload));
-                    let start = unfinished.take().unwrap_or_else(|| {
+                    let start = open_header_offset.take().unwrap_or_else(|| {
                         output.extend_from_slice(&self.header);
                         output.len() - HEADER_BYTES
                     });
                     append(part, output);
                     let length = (output.len() - start - HEADER_BYTES) as u32;
                     output[start..][..LENGTH_BYTES].copy_from_slice(&length.to_be_bytes()[1..]);
-                    unfinished = (!cursor.is_between_messages()).then_some(start);
+                    open_header_offset = (!cursor.is_between_messages()).then_some(start);
                     payload = rest;
                 }
             }
@@ -253,7 +253,7 @@ mod tests {
             slice_bytes in 1..900_usize,
         ) {
             let streams = GrpcStreams::default();
-            let _registered = streams.register(1);
+            let _registration = streams.register(1);
             let messages: Vec<_> = lengths.into_iter().map(message).collect();
             let body = messages.concat();
             let mut ends = messages.iter().scan(0, |end, message| {
@@ -264,16 +264,16 @@ mod tests {
             let mut expected = Vec::new();
             let mut offset = 0;
             for payload in body.chunks(frame_bytes) {
-                let others = [frame(PLAIN_DATA, 3, payload), frame(HEADERS, 1, payload), frame(PLAIN_DATA, 1, &[])];
+                let other_frames = [frame(PLAIN_DATA, 3, payload), frame(HEADERS, 1, payload), frame(PLAIN_DATA, 1, &[])];
                 input.extend(frame(PLAIN_DATA, 1, payload));
-                input.extend(others.concat());
+                input.extend(other_frames.concat());
                 let frame_end = offset + payload.len();
                 while offset < frame_end {
                     let end = ends.next_if(|end| *end <= frame_end).unwrap_or(frame_end);
                     expected.extend(frame(PLAIN_DATA, 1, &body[offset..end]));
                     offset = end;
                 }
-                expected.extend(others.concat());
+                expected.extend(other_frames.concat());
             }
             prop_assert_eq!(copy_through(&mut Splitter::new(streams), &input, slice_bytes), expected);
         }
@@ -282,7 +282,7 @@ mod tests {
     #[test]
     fn a_frame_that_spans_two_writes_becomes_two_complete_frames() {
         let streams = GrpcStreams::default();
-        let _registered = streams.register(1);
+        let _registration = streams.register(1);
         let mut splitter = Splitter::new(streams);
         let message = message(10);
         let input = frame(PLAIN_DATA, 1, &message);

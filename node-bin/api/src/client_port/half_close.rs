@@ -22,7 +22,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 const MAX_READ_AHEAD_BYTES: usize = 256;
 
 /// A socket wrapper. `current_traffic` returns the class of the request in progress: [`Traffic::Urgent`] only for a probe, and
-/// [`Traffic::Plain`] if there is none.
+/// [`Traffic::Normal`] if there is none.
 pub(super) struct HalfClose<T, C> {
     io: T,
     current_traffic: C,
@@ -43,13 +43,13 @@ impl<T: AsyncRead + Unpin, C> HalfClose<T, C> {
     /// Makes hyper read again after a write that may have completed the response.
     fn after_write(
         &self,
-        written: Poll<io::Result<usize>>,
+        write_result: Poll<io::Result<usize>>,
         cx: &Context<'_>,
     ) -> Poll<io::Result<usize>> {
-        if self.is_eof_withheld && written.is_ready() {
+        if self.is_eof_withheld && write_result.is_ready() {
             cx.waker().wake_by_ref();
         }
-        written
+        write_result
     }
 
     /// Fails if the input has ended.
@@ -101,8 +101,8 @@ impl<T: AsyncRead + AsyncWrite + Unpin, C: Fn() -> Traffic + Unpin> AsyncWrite f
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.io).poll_write(cx, bytes);
-        self.after_write(written, cx)
+        let write_result = Pin::new(&mut self.io).poll_write(cx, bytes);
+        self.after_write(write_result, cx)
     }
 
     fn poll_write_vectored(
@@ -110,8 +110,8 @@ impl<T: AsyncRead + AsyncWrite + Unpin, C: Fn() -> Traffic + Unpin> AsyncWrite f
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.io).poll_write_vectored(cx, slices);
-        self.after_write(written, cx)
+        let write_result = Pin::new(&mut self.io).poll_write_vectored(cx, slices);
+        self.after_write(write_result, cx)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -168,11 +168,14 @@ mod tests {
         }
         client.shutdown().await.unwrap();
         let mut response = String::new();
-        let closed = timeout(
+        let read_result = timeout(
             Duration::from_secs(600),
             client.read_to_string(&mut response),
         );
-        closed.await.expect("the connection stays open").unwrap();
+        read_result
+            .await
+            .expect("the connection stays open")
+            .unwrap();
         response
     }
 
@@ -184,8 +187,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_idle_watch_notices_a_closed_socket_despite_stray_input() {
-        let stray = [REQUEST, b"\r\n"].concat();
-        for writes in [&[REQUEST][..], &[&stray], &[&stray, b"\r\n"]] {
+        let request_with_stray_crlf = [REQUEST, b"\r\n"].concat();
+        for writes in [
+            &[REQUEST][..],
+            &[&request_with_stray_crlf],
+            &[&request_with_stray_crlf, b"\r\n"],
+        ] {
             assert_eq!(exchange(Traffic::Events, writes).await, "");
         }
     }

@@ -1,4 +1,4 @@
-//! Finds and replaces the value of `:find_authority` in an HPACK header block (RFC 7541).
+//! Finds and replaces the value of `:authority` in an HPACK header block (RFC 7541).
 //!
 //! Invariant: the replacement has the same length as the original, both encoded and decoded. As a result, no length
 //! field changes, and the client's and server's dynamic tables stay in sync.
@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use http::uri::Authority;
 
-/// Index of `:find_authority` in the static table.
+/// Index of `:authority` in the static table.
 const AUTHORITY_INDEX: usize = 1;
 /// Maximum number of continuation bytes in an integer. Four are enough for any length within a frame.
 const INTEGER_BYTES_MAX: u32 = 4;
@@ -26,7 +26,7 @@ const HUFFMAN_CODES: [(u32, &[u8]); 10] = [
     (15, b"<`{"),
 ];
 
-/// Replaces the value of `:find_authority` if it is invalid. Returns whether it was replaced.
+/// Replaces the value of `:authority` if it is invalid. Returns whether it was replaced.
 pub(super) fn replace_invalid_authority(headers: &mut [u8]) -> bool {
     let Some(literal) = find_authority(headers) else {
         return false;
@@ -39,11 +39,11 @@ pub(super) fn replace_invalid_authority(headers: &mut [u8]) -> bool {
     }
 }
 
-/// Locates the value of `:find_authority`. Returns `None` if it is missing or is an index into the header table.
+/// Locates the value of `:authority`. Returns `None` if it is missing or is an index into the header table.
 fn find_authority(headers: &[u8]) -> Option<StringLiteral> {
     let mut fields = HeaderFields { headers, offset: 0 };
-    while let Some(first) = headers.get(fields.offset) {
-        let name = match first {
+    while let Some(first_byte) = headers.get(fields.offset) {
+        let name = match first_byte {
             0x80.. => {
                 fields.integer(7)?;
                 continue;
@@ -152,7 +152,7 @@ fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
     // length.
     let mut code = 0;
     let mut length = 0;
-    let mut first = 0;
+    let mut first_code = 0;
     let bits = bytes.iter().flat_map(|byte| {
         (0..8)
             .rev()
@@ -161,21 +161,21 @@ fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
     for bit in bits {
         code = code << 1 | bit;
         length = length + 1;
-        first = first << 1;
+        first_code = first_code << 1;
         let Some((_, characters)) = HUFFMAN_CODES.iter().find(|(bits, _)| *bits == length) else {
             if length > 15 {
                 return None;
             }
             continue;
         };
-        match characters.get(code - first) {
+        match characters.get(code - first_code) {
             Some(character) => {
                 text.push(*character);
                 code = 0;
                 length = 0;
-                first = 0;
+                first_code = 0;
             }
-            None => first += characters.len(),
+            None => first_code += characters.len(),
         }
     }
     Some(text)
@@ -195,7 +195,10 @@ mod tests {
             for length in 5..=15 {
                 let characters = HUFFMAN_CODES.iter().find(|(bits, _)| *bits == length);
                 let characters = characters.map_or(&b""[..], |(_, characters)| characters);
-                if let Some(index) = characters.iter().position(|known| known == character) {
+                if let Some(index) = characters
+                    .iter()
+                    .position(|candidate| candidate == character)
+                {
                     bits += &format!("{:0width$b}", code + index, width = length as usize);
                     break;
                 }
@@ -267,14 +270,14 @@ mod tests {
             let name = if has_name { &b"\x40\x0a:authority"[..] } else { &[0x41] };
             let before = headers(text.as_bytes(), is_huffman, name);
             let mut after = before.clone();
-            let replaced = replace_invalid_authority(&mut after);
+            let was_replaced = replace_invalid_authority(&mut after);
             // A string with many of the longest codes may have no replacement.
             let has_long_codes = text.contains(['^', '}', '<', '`', '{']);
-            prop_assert!(replaced || has_long_codes);
+            prop_assert!(was_replaced || has_long_codes);
             prop_assert_eq!(after.len(), before.len());
             let value = find_authority(&after).unwrap().read(&after).unwrap();
-            prop_assert!(!replaced || Authority::try_from(&*value).is_ok());
-            prop_assert!(!replaced || value.len() == text.len());
+            prop_assert!(!was_replaced || Authority::try_from(&*value).is_ok());
+            prop_assert!(!was_replaced || value.len() == text.len());
             let range = find_authority(&after).unwrap().range;
             prop_assert_eq!(&after[..range.start], &before[..range.start]);
             prop_assert_eq!(&after[range.end..], &before[range.end..]);

@@ -52,12 +52,12 @@ impl<B: ServerBackend> ClientPort<B> {
             }
         };
         let accepted_upgrade = Mutex::new(None);
-        let latest_traffic = Arc::new(Mutex::new(Traffic::Plain));
+        let latest_traffic = Arc::new(Mutex::new(Traffic::Normal));
         let service = service_fn(|mut request: Request<Incoming>| {
             let ws_request = gateway::upgrade::gateway_request(&request);
             *latest_traffic.lock() = match gateway::traffic_class(request.uri().path()) {
-                _ if ws_request.is_some() => Traffic::Plain,
-                Traffic::Urgent if request.method() != Method::GET => Traffic::Plain,
+                _ if ws_request.is_some() => Traffic::Normal,
+                Traffic::Urgent if request.method() != Method::GET => Traffic::Normal,
                 traffic => traffic,
             };
             let upgrade =
@@ -80,7 +80,7 @@ impl<B: ServerBackend> ClientPort<B> {
                 if permit.is_in_use() {
                     *latest_traffic.lock()
                 } else {
-                    Traffic::Plain
+                    Traffic::Normal
                 }
             }
         });

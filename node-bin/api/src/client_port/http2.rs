@@ -51,7 +51,7 @@ pub(super) struct Http2<T, S, C> {
     windows: Windows,
     keepalive: Option<Keepalive>,
     is_closing: bool,
-    start: S,
+    start_rpc: S,
     /// The RPCs that run inside this task. Panics are caught so that one RPC's panic does not affect the others.
     rpcs: FuturesUnordered<CatchUnwind<AssertUnwindSafe<C>>>,
     tasks: TaskTracker,
@@ -78,7 +78,7 @@ where
     S: Fn(Request<RecvStream>, SendResponse<Chunk>, &GrpcStreams) -> C,
     C: Future<Output = ()> + Send + 'static,
 {
-    /// Serves HTTP/2 on `io`. `start` creates the future for each RPC, and some of these futures are spawned on
+    /// Serves HTTP/2 on `io`. `start_rpc` creates the future for each RPC, and some of these futures are spawned on
     /// `tasks`.
     pub(super) fn new(
         io: T,
@@ -86,7 +86,7 @@ where
         keepalive: Option<Keepalive>,
         tasks: TaskTracker,
         account: &Account,
-        start: S,
+        start_rpc: S,
     ) -> Self {
         let streams = GrpcStreams::default();
         let (io, output) = coalesce(io, streams.clone());
@@ -99,7 +99,7 @@ where
             windows,
             keepalive,
             is_closing: false,
-            start,
+            start_rpc,
             rpcs: FuturesUnordered::new(),
             tasks,
             waker: Arc::clone(&wakeup).into(),
@@ -147,7 +147,7 @@ where
                 Poll::Ready(None) => return Progress::Closed(Ok(())),
                 Poll::Ready(Some(Err(error))) => return Progress::Closed(Err(error)),
                 Poll::Ready(Some(Ok((request, reply)))) => {
-                    let rpc = (self.start)(request, reply, &self.streams);
+                    let rpc = (self.start_rpc)(request, reply, &self.streams);
                     let rpc = AssertUnwindSafe(rpc).catch_unwind();
                     if self.rpcs.len() < MAX_INLINE_RPCS {
                         self.rpcs.push(rpc);
@@ -174,7 +174,7 @@ where
         this.wakeup.before_poll();
         (this.output).before_poll(this.unsent_permit.account().is_under_pressure());
         this.poll_rpcs(cx);
-        let closed = loop {
+        let close_result = loop {
             match this.poll_connection() {
                 Progress::Started => this.poll_rpcs(cx),
                 Progress::Idle => break None,
@@ -185,7 +185,7 @@ where
             }
         };
         this.unsent_permit.resize(this.output.after_poll(cx));
-        if let Some(outcome) = closed {
+        if let Some(outcome) = close_result {
             return Poll::Ready(outcome);
         }
         if let Some(keepalive) = &mut this.keepalive
@@ -307,7 +307,7 @@ mod tests {
         io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         client_io: DuplexStream,
         keepalive: Option<Keepalive>,
-        cancelled: Arc<AtomicUsize>,
+        drop_count: Arc<AtomicUsize>,
     ) -> (SendRequest<Bytes>, TaskTracker) {
         let tasks = TaskTracker::new();
         let rpc_tasks = tasks.clone();
@@ -319,12 +319,12 @@ mod tests {
         let start = move |request: Request<RecvStream>, reply, streams: &GrpcStreams| {
             let open_request = permit.start_request();
             let request = request.map(|body| IncomingBody::new(body, &rpc_account));
-            let request_state = RequestState::new(&request, Traffic::Plain, &rpc_account);
+            let request_state = RequestState::new(&request, Traffic::Normal, &rpc_account);
             let tasks = rpc_tasks.clone();
             let streams = streams.clone();
             let mut rpc = ScriptedRpc {
                 path: request.uri().path().into(),
-                _drop_counter: DropCounter(Arc::clone(&cancelled)),
+                _drop_counter: DropCounter(Arc::clone(&drop_count)),
             };
             async move {
                 serve_request(
@@ -358,7 +358,7 @@ mod tests {
     }
 
     async fn response_len(response: ResponseFuture) -> Result<usize, h2::Error> {
-        let reading = async {
+        let read_body = async {
             let mut body = response.await?.into_body();
             let mut length = 0;
             while let Some(data) = body.data().await {
@@ -368,7 +368,9 @@ mod tests {
             assert_eq!(body.trailers().await?.unwrap()["grpc-status"], "0");
             Ok(length)
         };
-        timeout(TIMEOUT, reading).await.expect("no response comes")
+        timeout(TIMEOUT, read_body)
+            .await
+            .expect("no response comes")
     }
 
     #[tokio::test]
@@ -384,42 +386,42 @@ mod tests {
     async fn rpcs_that_wait_or_panic_do_not_block_others() {
         let (server_io, client_io) = duplex(1000);
         let (mut requests, _) = connect(server_io, client_io, None, Arc::default()).await;
-        let mut waiting = Vec::new();
+        let mut waiting_rpcs = Vec::new();
         // The last RPCs exceed the inline limit, so they run in their own tasks.
         for _ in 0..MAX_INLINE_RPCS + 2 {
-            let panicked = send_request(&mut requests, "/panic");
-            assert!(response_len(panicked).await.is_err());
+            let panicking_rpc = send_request(&mut requests, "/panic");
+            assert!(response_len(panicking_rpc).await.is_err());
             assert_eq!(
                 response_len(send_request(&mut requests, "/"))
                     .await
                     .unwrap(),
                 5
             );
-            waiting.push(send_request(&mut requests, "/wait"));
+            waiting_rpcs.push(send_request(&mut requests, "/wait"));
         }
     }
 
     #[tokio::test]
     async fn the_future_of_a_cancelled_rpc_is_dropped() {
         let (server_io, client_io) = duplex(1000);
-        let dropped = Arc::new(AtomicUsize::new(0));
-        let (mut requests, _) = connect(server_io, client_io, None, Arc::clone(&dropped)).await;
-        let waiting = send_request(&mut requests, "/wait");
+        let drop_count = Arc::new(AtomicUsize::new(0));
+        let (mut requests, _) = connect(server_io, client_io, None, Arc::clone(&drop_count)).await;
+        let waiting_rpc = send_request(&mut requests, "/wait");
         assert_eq!(
             response_len(send_request(&mut requests, "/"))
                 .await
                 .unwrap(),
             5
         );
-        assert_eq!(dropped.load(Ordering::SeqCst), 1);
-        drop(waiting);
+        assert_eq!(drop_count.load(Ordering::SeqCst), 1);
+        drop(waiting_rpc);
         assert_eq!(
             response_len(send_request(&mut requests, "/"))
                 .await
                 .unwrap(),
             5
         );
-        assert_eq!(dropped.load(Ordering::SeqCst), 3);
+        assert_eq!(drop_count.load(Ordering::SeqCst), 3);
     }
 
     #[tokio::test(start_paused = true)]
@@ -438,7 +440,7 @@ mod tests {
         );
 
         let (server_io, client_io) = duplex(1000);
-        let silent = Http2::new(
+        let server_connection = Http2::new(
             server_io,
             options(),
             Some(Keepalive::new(KEEPALIVE)),
@@ -452,7 +454,7 @@ mod tests {
         tokio::io::AsyncWriteExt::write_all(&mut client_io, preface)
             .await
             .unwrap();
-        let closed = timeout(KEEPALIVE.0 + 2 * KEEPALIVE.1, silent).await;
-        closed.expect("the connection stays").unwrap();
+        let close_result = timeout(KEEPALIVE.0 + 2 * KEEPALIVE.1, server_connection).await;
+        close_result.expect("the connection stays").unwrap();
     }
 }

@@ -82,11 +82,11 @@ impl Buf for Chunk {
     fn advance(&mut self, count: usize) {
         self.bytes.advance(count);
         if let Some((progress, _)) = &self.progress {
-            let transfer = self.permit.account().progress();
-            transfer
+            let connection_progress = self.permit.account().progress();
+            connection_progress
                 .newest_written
                 .fetch_max(self.writes_when_queued, Relaxed);
-            let writes = transfer.writes.fetch_add(1, Relaxed);
+            let writes = connection_progress.writes.fetch_add(1, Relaxed);
             progress.writes_at_last_progress.store(writes + 1, Relaxed);
         }
     }
@@ -94,8 +94,8 @@ impl Buf for Chunk {
 
 impl Drop for Chunk {
     fn drop(&mut self) {
-        let transfer = self.permit.account().progress();
-        transfer.unwritten.fetch_sub(1, Relaxed);
+        let connection_progress = self.permit.account().progress();
+        connection_progress.unwritten.fetch_sub(1, Relaxed);
         if let Some((progress, weight @ 1..)) = &self.progress {
             progress.unwritten.fetch_sub(*weight, SeqCst);
             progress.sender_waker.wake();
@@ -179,11 +179,11 @@ impl OutgoingBody {
     /// progress, because that shows that this stream's own flow-control window is closed.
     pub(super) fn poll_stalled(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let progress = (self.progress.unwritten.load(SeqCst) > 0).then(|| {
-            let transfer = self.account.progress();
+            let connection_progress = self.account.progress();
             let last_progress = self.progress.writes_at_last_progress.load(Relaxed);
-            match transfer.newest_written.load(Relaxed) > last_progress {
+            match connection_progress.newest_written.load(Relaxed) > last_progress {
                 true => last_progress,
-                false => transfer.writes.load(Relaxed),
+                false => connection_progress.writes.load(Relaxed),
             }
         });
         self.stall.poll(&self.account, progress, cx)

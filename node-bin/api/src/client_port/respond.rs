@@ -31,20 +31,20 @@ pub(super) trait Respond {
 /// Waits for the response and sends it. If the client cancels the request first, the handler's future is dropped. A
 /// body that may take long to send gets its own task.
 pub(super) async fn serve_request(
-    mut arrival: RequestState,
+    mut request_state: RequestState,
     open_request: OpenRequest,
     handler: &mut impl Respond,
     mut reply: SendResponse<Chunk>,
     streams: &GrpcStreams,
     tasks: &TaskTracker,
 ) -> Result<(), h2::Error> {
-    let response = if arrival.should_reject() {
+    let response = if request_state.should_reject() {
         None
     } else {
-        let mut responding = pin!(handler.respond());
-        let outcome = poll_fn(|cx| match responding.as_mut().poll(cx) {
+        let mut response_future = pin!(handler.respond());
+        let outcome = poll_fn(|cx| match response_future.as_mut().poll(cx) {
             Poll::Ready(response) => Poll::Ready(Some(Some(response))),
-            Poll::Pending if arrival.overflows_budget(cx) => Poll::Ready(Some(None)),
+            Poll::Pending if request_state.overflows_budget(cx) => Poll::Ready(Some(None)),
             Poll::Pending => reply.poll_reset(cx).map(|_| None),
         });
         match outcome.await {
@@ -55,7 +55,7 @@ pub(super) async fn serve_request(
     let response = response.unwrap_or_else(|| handler.reject());
     let (head, body) = response.into_parts();
     let mut head = Response::from_parts(head, ());
-    arrival.echo_subtype(&mut head);
+    request_state.echo_subtype(&mut head);
     if body.is_end_stream() {
         return reply.send_response(head, true).map(drop);
     }
@@ -64,19 +64,20 @@ pub(super) async fn serve_request(
         headers.entry(CONTENT_LENGTH).or_insert(length.into());
     }
     // Release the request's memory permit, because a stream that is merely open does not count as in flight.
-    arrival.permit.resize(0);
+    request_state.permit.resize(0);
     if let ResponseBody::Message(message) = body {
         let mut stream = reply.send_response(head, false)?;
-        let chunk = Chunk::new(message, arrival.permit.account());
+        let chunk = Chunk::new(message, request_state.permit.account());
         if chunk.is_quiet() {
             // h2 buffers the message until the client's window allows sending it.
             stream.send_data(chunk, false)?;
             return stream.send_trailers(success());
         }
-        let mut sender = ResponseSender::for_message(arrival, open_request, chunk, stream)?;
+        let mut sender = ResponseSender::for_message(request_state, open_request, chunk, stream)?;
         return poll_fn(move |cx| sender.poll(cx)).await;
     }
-    let mut sender = ResponseSender::for_body(arrival, open_request, head, body, reply, streams)?;
+    let mut sender =
+        ResponseSender::for_body(request_state, open_request, head, body, reply, streams)?;
     tasks.spawn(async move {
         if let Err(error) = poll_fn(|cx| sender.poll(cx)).await {
             tracing::debug!(%error, "a response ended early");

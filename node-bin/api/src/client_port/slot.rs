@@ -129,15 +129,15 @@ impl ConnectionSlot {
         shut_down(connection.as_mut());
         // A request may cross the GOAWAY, so a response can start after the connection was chosen.
         let is_delivering = || {
-            let written = self.socket.activity().written - before.written;
-            (delivery == DeliveryState::InProgress || written > MAX_GOAWAY_BYTES)
+            let written_bytes = self.socket.activity().written_bytes - before.written_bytes;
+            (delivery == DeliveryState::InProgress || written_bytes > MAX_GOAWAY_BYTES)
                 && self.permit.delivery() == DeliveryState::InProgress
         };
         let is_active = || {
             let active_at = before.sent_at.max(self.socket.activity().read_at);
             self.permit.is_in_use() || active_at.elapsed() < SILENCE_TIMEOUT
         };
-        let closed = async {
+        let wait_for_close = async {
             let mut grace_started_at = Instant::now();
             loop {
                 if let Ok(result) = timeout(EVICTION_TIMEOUT, connection.as_mut()).await {
@@ -155,14 +155,14 @@ impl ConnectionSlot {
             }
             Ok(())
         };
-        let stopped = async {
+        let shutdown_timed_out = async {
             self.stop.cancelled().await;
             sleep(self.shutdown_timeout).await;
         };
         tokio::select! {
             biased;
-            closed = closed => closed,
-            () = stopped => Err(STILL_OPEN.into()),
+            result = wait_for_close => result,
+            () = shutdown_timed_out => Err(STILL_OPEN.into()),
         }
     }
 }

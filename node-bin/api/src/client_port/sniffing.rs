@@ -1,6 +1,6 @@
 //! Protocol sniffing: detects a connection's protocol from its first bytes, as etcd does with cmux.
 //!
-//! The inspected bytes are replayed to the reader. Invariant: the reader of an [`SniffedIo`] receives every byte exactly
+//! The inspected bytes are replayed to the reader. Invariant: the reader of a [`SniffedIo`] receives every byte exactly
 //! once, in order.
 
 use std::{
@@ -163,19 +163,19 @@ mod tests {
     /// Sends `bytes` one at a time. Returns the detected protocol and everything that the reader receives.
     async fn sniff_bytewise(bytes: &[u8]) -> io::Result<(Protocol, Vec<u8>)> {
         let (server_io, mut client_io) = tokio::io::duplex(1);
-        let sending = async {
+        let send_bytes = async {
             client_io.write_all(bytes).await?;
             drop(client_io);
             Ok(())
         };
-        let reading = async {
+        let read_bytes = async {
             let (protocol, mut sniffed) = sniff(server_io).await?;
             let mut bytes = Vec::new();
             sniffed.read_to_end(&mut bytes).await?;
             Ok::<_, io::Error>((protocol, bytes))
         };
-        let ((), read) = tokio::try_join!(sending, reading)?;
-        Ok(read)
+        let ((), result) = tokio::try_join!(send_bytes, read_bytes)?;
+        Ok(result)
     }
 
     #[tokio::test]
@@ -187,8 +187,8 @@ mod tests {
             (Protocol::Http1, b"PRO"),
             (Protocol::Tls, &[0x16, 3, 1, 0, 200]),
         ] {
-            let read = sniff_bytewise(bytes).await.unwrap();
-            assert_eq!(read, (protocol, bytes.to_vec()));
+            let result = sniff_bytewise(bytes).await.unwrap();
+            assert_eq!(result, (protocol, bytes.to_vec()));
         }
         for truncated in [&b""[..], b"P", b"PR"] {
             let error = sniff_bytewise(truncated).await.unwrap_err();
@@ -226,22 +226,22 @@ mod tests {
             let _ = request_tx.send((request.uri().path().to_owned(), authority));
             async { Ok::<_, Infallible>(Response::new(Empty::<Bytes>::new())) }
         });
-        let serving = async {
+        let serve_future = async {
             let (_, sniffed) = sniff(server_io).await.unwrap();
             let io = TokioIo::new(sniffed.with_valid_authorities());
             let server = http2::Builder::new(TokioExecutor::new());
             server.serve_connection(io, service).await
         };
         let (mut responses, mut client) = tokio::io::split(client_io);
-        let mut ignored = tokio::io::sink();
+        let mut sink = tokio::io::sink();
         tokio::select! {
-            both = async { [requests.recv().await, requests.recv().await] } => both,
+            both_requests = async { [requests.recv().await, requests.recv().await] } => both_requests,
             () = tokio::time::sleep(TIMEOUT) => panic!("no two requests come"),
             ended = async {
                 tokio::join!(
-                    serving,
+                    serve_future,
                     client.write_all(bytes),
-                    tokio::io::copy(&mut responses, &mut ignored)
+                    tokio::io::copy(&mut responses, &mut sink)
                 )
             } => panic!("the connection has ended: {ended:?}"),
         }

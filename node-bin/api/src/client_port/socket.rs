@@ -59,12 +59,14 @@ impl<T: Unpin> StallGuard<T> {
         write: impl FnOnce(Pin<&mut T>, &mut Context<'_>) -> Poll<io::Result<R>>,
     ) -> Poll<io::Result<R>> {
         self.check_stalled()?;
-        let written = write(Pin::new(&mut self.io), cx);
+        let write_result = write(Pin::new(&mut self.io), cx);
         let writes = &self.account.progress().writes;
-        if std::mem::replace(&mut self.was_full, written.is_pending()) && written.is_ready() {
+        if std::mem::replace(&mut self.was_full, write_result.is_pending())
+            && write_result.is_ready()
+        {
             writes.fetch_add(1, Relaxed);
         }
-        if written.is_pending()
+        if write_result.is_pending()
             && (self
                 .stall
                 .poll(&self.account, Some(writes.load(Relaxed)), cx))
@@ -73,7 +75,7 @@ impl<T: Unpin> StallGuard<T> {
             self.has_stalled = true;
             cx.waker().wake_by_ref();
         }
-        written
+        write_result
     }
 }
 

@@ -69,7 +69,7 @@ pub(super) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
         Err(Error::Utf8(_)) => (CloseCode::Invalid, ""),
         Err(error) => return Err(error),
     };
-    let closed = async {
+    let close_handshake = async {
         let reason = reason.into();
         // If the client initiated the close, `close` fails, and the flush below sends the library's automatic reply
         // instead.
@@ -78,7 +78,7 @@ pub(super) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
         socket.get_mut().shutdown().await?;
         tokio::io::copy(socket.get_mut(), &mut tokio::io::sink()).await
     };
-    let _ = timeout(CLOSE_TIMEOUT, closed).await;
+    let _ = timeout(CLOSE_TIMEOUT, close_handshake).await;
     Ok(())
 }
 

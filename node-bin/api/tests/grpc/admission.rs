@@ -43,11 +43,11 @@ struct Network {
 impl Network {
     /// Starts a server with a budget of `budget_bytes` and 1.2 MB of data to list.
     fn start(budget_bytes: usize) -> Network {
-        let (connections, accepted) = mpsc::channel(1);
+        let (connections, accepted_rx) = mpsc::channel(1);
         let mut budget = InFlightOptions::default();
         budget.bytes = budget_bytes;
         let server = Server::with_listener(
-            PeerListener::Given(accepted),
+            PeerListener::Given(accepted_rx),
             |recorder| TestMember::with_offload(Offload::on_current_runtime(), recorder, "simple"),
             service_options(),
             server_options(),
@@ -158,7 +158,7 @@ async fn read_frame(body: &mut RecvStream) -> usize {
     length
 }
 
-fn list() -> RangeRequest {
+fn list_request() -> RangeRequest {
     request::range("k", "l")
 }
 
@@ -168,49 +168,57 @@ async fn run_client_mix(network: &Network, seed: u64, stalled_rpcs: Range<usize>
     println!("seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let value = "v".repeat(90_000);
-    let mut stalled = Vec::new();
+    let mut open_rpcs = Vec::new();
     let mut stalled_watches = Vec::new();
-    let mut shared = Vec::new();
+    let mut shared_connections = Vec::new();
     for _ in 0..rng.random_range(2..=3) {
         let connection = network.connect(rng.random_range(5..50) << 20).await;
         for _ in 0..rng.random_range(stalled_rpcs.clone()) {
             match rng.random_range(0..4) {
                 0 => stalled_watches.push(connection.watch().await),
                 1 => {
-                    let partial = frames::encode(&request::put("half", &value)).slice(..5000);
-                    stalled.push(connection.open(PUT, partial, false));
+                    let partial_request =
+                        frames::encode(&request::put("half", &value)).slice(..5000);
+                    open_rpcs.push(connection.open(PUT, partial_request, false));
                 }
-                _ => stalled.push(connection.open(RANGE, frames::encode(&list()), true)),
+                _ => open_rpcs.push(connection.open(RANGE, frames::encode(&list_request()), true)),
             }
         }
-        shared.push(connection);
+        shared_connections.push(connection);
     }
     sleep(Duration::from_secs(1)).await;
     let mut clients = JoinSet::new();
-    let healthy = network.connect(20 << 20).await;
-    let (mut events, _watch) = healthy.watch().await;
+    let healthy_connection = network.connect(20 << 20).await;
+    let (mut events, _watch) = healthy_connection.watch().await;
     clients.spawn(async move {
-        let mut received = 0;
-        while received < 3 * 90_000 {
-            received += read_frame(&mut events).await;
+        let mut received_bytes = 0;
+        while received_bytes < 3 * 90_000 {
+            received_bytes += read_frame(&mut events).await;
         }
     });
     clients.spawn(async move {
         for _ in 0..3 {
-            let put = healthy
-                .clone()
-                .call(PUT, request::put("w", &value), Duration::ZERO);
+            let put =
+                healthy_connection
+                    .clone()
+                    .call(PUT, request::put("w", &value), Duration::ZERO);
             assert!(put.await < LARGE_RPC_TIMEOUT);
-            assert!(healthy.clone().call(RANGE, list(), Duration::ZERO).await < LARGE_RPC_TIMEOUT);
+            assert!(
+                healthy_connection
+                    .clone()
+                    .call(RANGE, list_request(), Duration::ZERO)
+                    .await
+                    < LARGE_RPC_TIMEOUT
+            );
         }
     });
     // One client is behind a slow link, and the other reads slowly. Both keep making progress, so neither may be reset.
     for (rate, delay) in [(100 << 10, 0), (20 << 20, rng.random_range(50..300))] {
-        let slow = network.connect(rate).await;
-        let list_rpc = slow.call(RANGE, list(), Duration::from_millis(delay));
+        let slow_connection = network.connect(rate).await;
+        let list_rpc = slow_connection.call(RANGE, list_request(), Duration::from_millis(delay));
         clients.spawn(async { _ = list_rpc.await });
     }
-    for connection in shared {
+    for connection in shared_connections {
         let delay = Duration::from_millis(rng.random_range(100..900));
         clients.spawn(async move {
             for _ in 0..8 {
@@ -267,13 +275,19 @@ async fn stalled_rpcs_do_not_block_other_clients_and_stay_within_the_budget() {
 #[tokio::test(start_paused = true)]
 async fn unread_lists_do_not_hold_store_read_permits_while_other_lists_are_read() {
     let network = Network::start(512 << 20);
-    let shared = network.connect(1 << 30).await;
-    let mut unread = Vec::new();
+    let connection = network.connect(1 << 30).await;
+    let mut unread_rpcs = Vec::new();
     let mut readers = JoinSet::new();
     for number in 0..120 {
         match number % 6 {
-            0 => _ = readers.spawn(shared.clone().call(RANGE, list(), Duration::ZERO)),
-            _ => unread.push(shared.open(RANGE, frames::encode(&list()), true)),
+            0 => {
+                _ = readers.spawn(
+                    connection
+                        .clone()
+                        .call(RANGE, list_request(), Duration::ZERO),
+                )
+            }
+            _ => unread_rpcs.push(connection.open(RANGE, frames::encode(&list_request()), true)),
         }
     }
     timeout(LARGE_RPC_TIMEOUT, readers.join_all())
@@ -281,7 +295,7 @@ async fn unread_lists_do_not_hold_store_read_permits_while_other_lists_are_read(
         .unwrap();
     sleep(SMALL_RPC_TIMEOUT).await;
     assert_eq!(network.server.in_flight("bytes", "read"), 0);
-    drop(unread);
+    drop(unread_rpcs);
     network.stop().await;
 }
 
@@ -292,12 +306,12 @@ async fn a_write_that_is_abandoned_without_a_leader_is_withdrawn() {
     let connection = network.connect(1 << 20).await;
     member.leader.store(0, SeqCst);
     member.gate.forget_permits(Semaphore::MAX_PERMITS);
-    let applied = member.applied_index();
+    let applied_index = member.applied_index();
     let put = connection.call(PUT, request::put("old", "v"), Duration::ZERO);
     assert!(timeout(SMALL_RPC_TIMEOUT, put).await.is_err());
     sleep(SMALL_RPC_TIMEOUT).await;
     member.gate.add_permits(1);
     sleep(SMALL_RPC_TIMEOUT).await;
-    assert_eq!(member.applied_index(), applied);
+    assert_eq!(member.applied_index(), applied_index);
     network.stop().await;
 }

@@ -58,11 +58,11 @@ impl Server {
                 token.parse().unwrap(),
             )
         });
-        let mut caller = ClientContext::new(connection, metadata.collect()).unwrap();
+        let mut context = ClientContext::new(connection, metadata.collect()).unwrap();
         let messages = stream::iter([Ok(request.into())]).boxed();
         let mut requests = RequestMessages::Messages(messages);
         let path = format!("/{method}");
-        let reply = self.services.call(&path, &mut caller, &mut requests);
+        let reply = self.services.call(&path, &mut context, &mut requests);
         match reply.await? {
             Reply::One(response) => Ok(response.slice(PREFIX_BYTES..)),
             Reply::Stream(_) => panic!("{method} answers with a stream"),
@@ -166,8 +166,8 @@ fn delete(key: &'static str, prev_kv: bool) -> DeleteRangeRequest {
 #[tokio::test]
 async fn almost_every_method_needs_a_user() {
     let server = Server::with_users("simple").await;
-    for (path, flow) in METHODS {
-        if *flow != RpcType::Unary || path.starts_with("/grpc.health.") {
+    for (path, rpc_type) in METHODS {
+        if *rpc_type != RpcType::Unary || path.starts_with("/grpc.health.") {
             continue;
         }
         let outcome = server
@@ -305,9 +305,9 @@ fn permission_matrix() -> Vec<(AllowedFor, &'static str, Vec<u8>)> {
 #[tokio::test]
 async fn required_permissions_match_etcd() {
     let server = Server::with_users("simple").await;
-    let u = server.log_in("u", "u").await;
+    let user = server.log_in("u", "u").await;
     let root = server.log_in("root", "root").await;
-    let u = u.unwrap();
+    let user = user.unwrap();
     let root = root.unwrap();
     let invalid_token = Credentials {
         token: Some("abcdefghijklmnop.1".into()),
@@ -315,19 +315,19 @@ async fn required_permissions_match_etcd() {
     };
     for (id, key) in [(READABLE, Some("r")), (WRITABLE, Some("w")), (EMPTY, None)] {
         let grant = LeaseGrantRequest { id, ttl: 1000 };
-        let granted = server.call_as(&root, "etcdserverpb.Lease/LeaseGrant", grant);
-        granted.await.unwrap();
+        let grant_rpc = server.call_as(&root, "etcdserverpb.Lease/LeaseGrant", grant);
+        grant_rpc.await.unwrap();
         if let Some(key) = key {
             let put = request::leased_put(key, "", id);
-            let attached = server.call_as(&root, "etcdserverpb.KV/Put", put);
-            attached.await.unwrap();
+            let put_rpc = server.call_as(&root, "etcdserverpb.KV/Put", put);
+            put_rpc.await.unwrap();
         }
     }
     for (allowed_for, method, request) in permission_matrix() {
         let context = format!("{method} {request:?}");
         let call =
             async |client: &Credentials| server.call_raw(client, method, request.clone()).await;
-        let applied = server.member.applied_index();
+        let applied_index = server.member.applied_index();
         assert_eq!(
             call(&Credentials::default()).await,
             rejected(UserEmpty),
@@ -338,12 +338,12 @@ async fn required_permissions_match_etcd() {
             rejected(InvalidAuthToken),
             "{context}"
         );
-        let u_outcome = call(&u).await;
+        let user_outcome = call(&user).await;
         if allowed_for == AllowedFor::Admin {
-            assert_eq!(u_outcome, rejected(PermissionDenied), "{context}");
-            assert_eq!(server.member.applied_index(), applied, "{context}");
+            assert_eq!(user_outcome, rejected(PermissionDenied), "{context}");
+            assert_eq!(server.member.applied_index(), applied_index, "{context}");
         } else {
-            assert!(u_outcome.is_ok(), "{context}: {u_outcome:?}");
+            assert!(user_outcome.is_ok(), "{context}: {user_outcome:?}");
         }
         let root_outcome = call(&root).await;
         for rejection in [UserEmpty, PermissionDenied, InvalidAuthToken] {
@@ -377,21 +377,26 @@ async fn auth_status_needs_no_authentication_since_3_7() {
 #[tokio::test]
 async fn a_denied_request_is_not_proposed_while_an_alarm_is_active() {
     let server = Server::with_users("simple").await;
-    let u = server.log_in("u", "u").await.unwrap();
+    let user = server.log_in("u", "u").await.unwrap();
     let alarm = request::alarm(alarm_request::AlarmAction::Activate, 1, AlarmType::Nospace);
-    let raise = internal!(alarm = alarm);
-    server.member.apply(raise).unwrap();
-    let applied = server.member.applied_index();
+    let raise_alarm = internal!(alarm = alarm);
+    server.member.apply(raise_alarm).unwrap();
+    let applied_index = server.member.applied_index();
     for (client, method, request, error) in [
         (
-            &u,
+            &user,
             "KV/DeleteRange",
             delete("r", false).encode_to_vec(),
             PermissionDenied,
         ),
-        (&u, "KV/Put", request::put("w", "").encode_to_vec(), NoSpace),
         (
-            &u,
+            &user,
+            "KV/Put",
+            request::put("w", "").encode_to_vec(),
+            NoSpace,
+        ),
+        (
+            &user,
             "Auth/UserAdd",
             add_user("new").encode_to_vec(),
             PermissionDenied,
@@ -407,11 +412,11 @@ async fn a_denied_request_is_not_proposed_while_an_alarm_is_active() {
             .call_raw(client, &format!("etcdserverpb.{method}"), request)
             .await;
         assert_eq!(outcome, rejected(error), "{method}");
-        assert_eq!(server.member.applied_index(), applied, "{method}");
+        assert_eq!(server.member.applied_index(), applied_index, "{method}");
     }
     // Deleting is allowed during the alarm, because it frees space.
-    let allowed = server.call_as(&u, "etcdserverpb.KV/DeleteRange", delete("w", false));
-    assert!(allowed.await.is_ok());
+    let allowed_delete = server.call_as(&user, "etcdserverpb.KV/DeleteRange", delete("w", false));
+    assert!(allowed_delete.await.is_ok());
     server.stop().await;
 }
 
@@ -434,11 +439,15 @@ async fn a_token_takes_precedence_over_a_certificate() {
         server.get(&with_certificate("")).await,
         rejected(PermissionDenied)
     );
-    let both = Credentials {
+    let token_and_certificate = Credentials {
         common_name: Some("root"),
         ..server.log_in("u", "u").await.unwrap()
     };
-    let list = server.call_as(&both, "etcdserverpb.Auth/UserList", AuthUserListRequest {});
+    let list = server.call_as(
+        &token_and_certificate,
+        "etcdserverpb.Auth/UserList",
+        AuthUserListRequest {},
+    );
     assert_eq!(list.await, rejected(PermissionDenied));
     server.stop().await;
 }
@@ -446,14 +455,14 @@ async fn a_token_takes_precedence_over_a_certificate() {
 #[tokio::test]
 async fn auth_response_headers_carry_the_store_revision() {
     let server = Server::start().await;
-    let added = server
+    let add_result = server
         .call_as(
             &Credentials::default(),
             "etcdserverpb.Auth/UserAdd",
             add_user("u"),
         )
         .await;
-    let header = AuthUserAddResponse::decode(added.unwrap())
+    let header = AuthUserAddResponse::decode(add_result.unwrap())
         .unwrap()
         .header
         .unwrap();

@@ -69,7 +69,7 @@ pub(crate) struct TestMember {
     /// Each proposal needs a permit.
     pub gate: Semaphore,
     waiting: AtomicUsize,
-    pub waiting_max: AtomicUsize,
+    pub max_waiting: AtomicUsize,
     pub reads: AtomicUsize,
     pub authentication: Authentication,
     last_entry: Mutex<Bytes>,
@@ -126,7 +126,7 @@ impl TestMember {
             failures: Mutex::default(),
             gate: Semaphore::new(Semaphore::MAX_PERMITS),
             waiting: AtomicUsize::new(0),
-            waiting_max: AtomicUsize::new(0),
+            max_waiting: AtomicUsize::new(0),
             reads: AtomicUsize::new(0),
             authentication: Authentication {
                 tokens: Arc::new(tokens),
@@ -177,8 +177,8 @@ impl TestMember {
         let (store, index) = &mut *self.store.lock();
         let applied = store.apply(*index, TERM, &data).unwrap();
         *index += 1;
-        if let Some(duty) = &applied.duty {
-            self.authentication.tokens.apply(duty);
+        if let Some(side_effect) = &applied.duty {
+            self.authentication.tokens.apply(side_effect);
         }
         store.publish().unwrap();
         let mut lessor = self.lessor.lock();
@@ -246,7 +246,7 @@ struct WaitingGuard<'a>(&'a TestMember);
 impl<'a> WaitingGuard<'a> {
     fn new(member: &'a TestMember) -> Self {
         let count = member.waiting.fetch_add(1, SeqCst) + 1;
-        member.waiting_max.fetch_max(count, SeqCst);
+        member.max_waiting.fetch_max(count, SeqCst);
         WaitingGuard(member)
     }
 }
@@ -269,15 +269,15 @@ impl ServerBackend for TestMember {
 
     fn status(&self) -> Status {
         let leader = self.leader.load(SeqCst);
-        let applied = self.store.lock().1 - 1;
+        let applied_index = self.store.lock().1 - 1;
         Status {
             id: MEMBER,
             leader: (leader != 0).then_some(MemberId(leader)),
             term: TERM,
             role: Role::Leader,
-            committed: applied,
-            applied,
-            last_index: applied,
+            committed: applied_index,
+            applied: applied_index,
+            last_index: applied_index,
             snapshot_index: 0,
             log_lost: false,
         }

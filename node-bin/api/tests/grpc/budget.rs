@@ -101,7 +101,7 @@ impl Server {
     /// Starts puts on one new connection.
     async fn spawn_puts(&self, count: usize, value: &str, rpcs: &mut JoinSet<Result<(), String>>) {
         let client = self.client().await;
-        // So that the client knows the server's windows.
+        // A first request makes the client learn the server's flow control windows.
         client.get("k").await.unwrap();
         for _ in 0..count {
             let client = client.clone();
@@ -152,7 +152,7 @@ impl RawClient {
         (events, stream)
     }
 
-    /// Begins three large puts, and sends half of each.
+    /// Starts three large puts, and sends half of each.
     fn start_half_sent_puts(&mut self) -> [(ResponseFuture, SendStream<Bytes>); 3] {
         let half = frames::encode(&request::put("k", large_value())).slice(..45_000);
         [(); 3].map(|()| self.open(PUT, half.clone()))
@@ -184,7 +184,7 @@ async fn large_requests_wait_for_memory_while_small_ones_proceed() {
     server.spawn_puts(15, &large_value(), &mut rpcs).await;
     server.wait_until_throttled(15).await;
     let first_client_proposals = server.member.waiting();
-    // The first client cannot hold it all.
+    // The first client cannot take the entire budget.
     server.spawn_puts(5, &large_value(), &mut rpcs).await;
     server.wait_until_throttled(20).await;
     assert!(server.member.waiting() > first_client_proposals);
@@ -310,8 +310,8 @@ async fn a_client_with_a_full_wait_queue_is_rejected_except_for_urgent_rpcs() {
 #[tokio::test]
 async fn a_stalled_watch_stream_is_reset_only_when_others_wait_for_memory() {
     let server = Server::with_small_budget(NEVER, SHORT_TIMEOUT).await;
-    let mut raw = RawClient::connect(&server).await;
-    let (mut events, mut requests) = raw.watch().await;
+    let mut raw_client = RawClient::connect(&server).await;
+    let (mut events, mut requests) = raw_client.watch().await;
     let client = server.client().await;
     client.put("k", &large_value()).await.unwrap();
     until(|| server.in_flight("bytes", "answer") > 0).await;
@@ -330,7 +330,7 @@ async fn a_stalled_watch_stream_is_reset_only_when_others_wait_for_memory() {
     assert_eq!(reset.await.unwrap().unwrap(), Reason::INTERNAL_ERROR);
     drop((waiting, events, requests));
     // The connection stays open.
-    drop((raw.watch().await, raw));
+    drop((raw_client.watch().await, raw_client));
     server.stop_when_drained().await;
 }
 
@@ -389,9 +389,9 @@ async fn a_client_with_many_small_unread_responses_is_throttled() {
     let _reserved = server.reserve_most_of_budget();
     let value = "v".repeat(10_000);
     server.client().await.put("k", &value).await.unwrap();
-    let mut raw = RawClient::connect(&server).await;
+    let mut raw_client = RawClient::connect(&server).await;
     let gets = [(); 300].map(|()| {
-        let (response, mut request) = raw.open(RANGE, frames::encode(&request::get("k")));
+        let (response, mut request) = raw_client.open(RANGE, frames::encode(&request::get("k")));
         request.send_data(Bytes::new(), true).unwrap();
         response
     });
@@ -401,7 +401,7 @@ async fn a_client_with_many_small_unread_responses_is_throttled() {
     futures_util::future::try_join_all(gets.map(&read))
         .await
         .unwrap();
-    drop(raw);
+    drop(raw_client);
     server.stop_when_drained().await;
 }
 
@@ -418,12 +418,12 @@ async fn a_stalled_socket_is_closed_when_others_wait_for_memory() {
         let mut socket = TcpStream::connect(server.address).await.unwrap();
         socket.write_all(request).await.unwrap();
         until(|| server.in_flight("bytes", "answer") >= LARGE_BYTES).await;
-        let half = (server.in_flight.local_account()).charge(Kind::Answer, 1 << 20);
+        let permit = (server.in_flight.local_account()).charge(Kind::Answer, 1 << 20);
         let waiting = server
             .in_flight
             .local_account()
             .acquire(Kind::Answer, 1 << 20);
-        drop((timeout(TIMEOUT, waiting).await.unwrap().unwrap(), half));
+        drop((timeout(TIMEOUT, waiting).await.unwrap().unwrap(), permit));
         server.stop_when_drained().await;
     }
 }
@@ -431,21 +431,21 @@ async fn a_stalled_socket_is_closed_when_others_wait_for_memory() {
 #[tokio::test]
 async fn idle_streams_do_not_reserve_flow_control_window() {
     let server = Server::start().await;
-    let mut raw = RawClient::connect(&server).await;
+    let mut raw_client = RawClient::connect(&server).await;
     let mut idle = Vec::new();
     for _ in 0..100 {
-        let (response, requests) = raw.open(WATCH, Bytes::new());
+        let (response, requests) = raw_client.open(WATCH, Bytes::new());
         idle.push((response.await.unwrap(), requests));
     }
     let request = http::Request::get("http://server/large").body(()).unwrap();
-    let (response, _) = raw.0.send_request(request, true).unwrap();
+    let (response, _) = raw_client.0.send_request(request, true).unwrap();
     let mut body = response.await.unwrap().into_body();
     let mut window = 65_535;
     while window > 0 {
         let data = timeout(TIMEOUT, body.data()).await;
         window -= data.expect("the window is held").unwrap().unwrap().len();
     }
-    drop((idle, body, raw));
+    drop((idle, body, raw_client));
     server.stop_when_drained().await;
 }
 
@@ -456,9 +456,10 @@ async fn a_client_with_100_000_waiting_renewals_keeps_its_connection() {
     let mut budget = InFlightOptions::default();
     budget.bytes = usize::MAX;
     let server = Server::with_budget("simple", service_options(), server_options(), budget).await;
-    let mut raw = RawClient::connect(&server).await;
+    let mut raw_client = RawClient::connect(&server).await;
     let renewal = frames::encode(&LeaseKeepAliveRequest { id: 5 });
-    let (response, mut requests) = raw.open("/etcdserverpb.Lease/LeaseKeepAlive", renewal.clone());
+    let (response, mut requests) =
+        raw_client.open("/etcdserverpb.Lease/LeaseKeepAlive", renewal.clone());
     let mut responses = response.await.unwrap().into_body();
     let length = responses.data().await.unwrap().unwrap().len();
     for _ in 0..LEASES {
@@ -466,7 +467,7 @@ async fn a_client_with_100_000_waiting_renewals_keeps_its_connection() {
     }
     until(|| server.in_flight("bytes", "arrived") >= 512 << 10).await;
     read(&mut responses, LEASES * length).await.unwrap();
-    drop((requests, responses, raw));
+    drop((requests, responses, raw_client));
     server.stop_when_drained().await;
 }
 
@@ -474,7 +475,7 @@ async fn a_client_with_100_000_waiting_renewals_keeps_its_connection() {
 async fn a_compressed_request_waits_for_the_memory_of_its_message() {
     let server = Server::with_small_budget(NEVER, NEVER).await;
     let reserved = server.exhaust_budget(Kind::Request);
-    let raw = RawClient::connect(&server).await;
+    let raw_client = RawClient::connect(&server).await;
     let put = frames::encode(&request::put("k", large_value()));
     let mut frame = vec![1, 0, 0, 0, 0];
     let mut encoder = flate2::read::GzEncoder::new(&put[5..], flate2::Compression::fast());
@@ -483,13 +484,13 @@ async fn a_compressed_request_waits_for_the_memory_of_its_message() {
     let request = http::Request::post(format!("http://server{PUT}"));
     let request = request.header("content-type", "application/grpc");
     let request = request.header("grpc-encoding", "gzip").body(()).unwrap();
-    let (response, mut stream) = raw.0.clone().send_request(request, false).unwrap();
+    let (response, mut stream) = raw_client.0.clone().send_request(request, false).unwrap();
     stream.send_data(frame.into(), true).unwrap();
     until(|| server.in_flight("waiting", "request") == 1).await;
     drop(reserved);
     response.await.unwrap();
-    let found = server.client().await.get("k").await.unwrap();
-    assert!(found.kvs[0].value == large_value());
-    drop((stream, raw));
+    let range_response = server.client().await.get("k").await.unwrap();
+    assert!(range_response.kvs[0].value == large_value());
+    drop((stream, raw_client));
     server.stop_when_drained().await;
 }

@@ -29,17 +29,17 @@ async fn the_membership_is_listed_and_changed() {
         raft_term: TERM,
     });
     let list = |linearizable| client.call(MemberListRequest { linearizable });
-    let listed = list(false).await.unwrap();
+    let list_response = list(false).await.unwrap();
     assert_eq!(
         (
-            listed.header,
-            listed.members.len(),
+            list_response.header,
+            list_response.members.len(),
             server.member.reads.load(SeqCst)
         ),
         (header, 1, 0)
     );
     assert_eq!(
-        (listed.members[0].id, &*listed.members[0].name),
+        (list_response.members[0].id, &*list_response.members[0].name),
         (MEMBER.0, "first")
     );
     list(true).await.unwrap();
@@ -49,24 +49,33 @@ async fn the_membership_is_listed_and_changed() {
         peer_urls: urls(&["http://b:2", " http://a:1"]),
         is_learner: true,
     };
-    let added = client.call(add).await.unwrap();
-    let learner = added.member.unwrap();
+    let add_response = client.call(add).await.unwrap();
+    let learner = add_response.member.unwrap();
     assert_eq!(
-        (added.header, added.members.len(), learner.is_learner),
+        (
+            add_response.header,
+            add_response.members.len(),
+            learner.is_learner
+        ),
         (header, 2, true)
     );
     assert_eq!(learner.peer_urls, ["http://a:1", "http://b:2"]);
 
     let promote = MemberPromoteRequest { id: learner.id };
-    let promoted = client.call(promote).await.unwrap();
-    assert!(!promoted.members.iter().any(|member| member.is_learner));
+    let promote_response = client.call(promote).await.unwrap();
+    assert!(
+        !promote_response
+            .members
+            .iter()
+            .any(|member| member.is_learner)
+    );
 
     let update = MemberUpdateRequest {
         id: learner.id,
         peer_urls: urls(&["http://c:3"]),
     };
-    let updated = client.call(update).await.unwrap();
-    let member = updated
+    let update_response = client.call(update).await.unwrap();
+    let member = update_response
         .members
         .iter()
         .find(|member| member.id == learner.id)
@@ -74,8 +83,11 @@ async fn the_membership_is_listed_and_changed() {
     assert_eq!(member.peer_urls, ["http://c:3"]);
 
     let remove = MemberRemoveRequest { id: learner.id };
-    let removed = client.call(remove).await.unwrap();
-    assert_eq!((removed.header, removed.members.len()), (header, 1));
+    let remove_response = client.call(remove).await.unwrap();
+    assert_eq!(
+        (remove_response.header, remove_response.members.len()),
+        (header, 1)
+    );
     server.stop().await;
 }
 

@@ -12,7 +12,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::{Client, Server, lock::with_two_leases, rejection};
 
-const DEADLINE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Client {
     async fn campaign(&self, lease: i64, value: &str) -> Result<CampaignResponse, Status> {
@@ -57,7 +57,7 @@ fn leader_value(leader: &LeaderResponse) -> String {
 }
 
 async fn next_observed_value(observe_stream: &mut Streaming<LeaderResponse>) -> String {
-    let next = timeout(DEADLINE, observe_stream.message()).await;
+    let next = timeout(TIMEOUT, observe_stream.message()).await;
     leader_value(&next.expect("nothing came").unwrap().unwrap())
 }
 
@@ -88,7 +88,7 @@ async fn candidates_lead_in_order_and_observers_see_each() {
     assert_eq!(next_observed_value(&mut observe_stream).await, "uno");
     assert_eq!(client.leader().await.unwrap(), "uno");
     client.resign(Some(first.clone())).await.unwrap();
-    let second = timeout(DEADLINE, second_campaign)
+    let second = timeout(TIMEOUT, second_campaign)
         .await
         .unwrap()
         .unwrap()
@@ -113,7 +113,7 @@ async fn a_candidate_whose_lease_expired_does_not_lead() {
     client.wait_for_key("e/2", true).await;
     client.revoke(2).await.unwrap();
     client.resign(first).await.unwrap();
-    let result = timeout(DEADLINE, second_campaign).await.unwrap().unwrap();
+    let result = timeout(TIMEOUT, second_campaign).await.unwrap().unwrap();
     let expired = (Code::Unknown, "election: session is expired".to_string());
     assert_eq!(rejection(result), expired);
     server.stop().await;

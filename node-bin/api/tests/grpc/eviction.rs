@@ -152,12 +152,12 @@ async fn assert_outlives_idle_connections(
         PeerListener::Socket(socket),
         ConnectionLimit::new("client", 8),
     );
-    let mut slow = Vec::new();
+    let mut slow_readers = Vec::new();
     for protocol in PROTOCOLS {
         let mut reader = Reader::new(connect().await, protocol).await;
         reader.request().await.unwrap();
         reader.read_head().await.unwrap();
-        slow.push(reader);
+        slow_readers.push(reader);
     }
     let mut idle_clients = Vec::new();
     for _ in 0..12 {
@@ -169,7 +169,7 @@ async fn assert_outlives_idle_connections(
         idle_clients[0].fetch().await.is_err(),
         "nothing was evicted"
     );
-    for mut reader in slow {
+    for mut reader in slow_readers {
         let protocol = reader.protocol;
         let read = reader.read_body(Duration::ZERO).await;
         assert!(read.is_ok(), "{protocol:?}: {read:?}");
@@ -228,14 +228,17 @@ impl Network {
 async fn a_reader_may_pause_while_new_connections_wait() {
     for protocol in PROTOCOLS {
         let network = Network::start(ConnectionLimit::new("client", 1));
-        let mut slow = network.connect(protocol, 1000).await;
-        slow.request().await.unwrap();
-        slow.read_head().await.unwrap();
-        let mut next = network.connect(Protocol::Http1, 1000).await;
-        let read = slow.read_body(Duration::from_secs(20)).await;
+        let mut slow_reader = network.connect(protocol, 1000).await;
+        slow_reader.request().await.unwrap();
+        slow_reader.read_head().await.unwrap();
+        let mut next_client = network.connect(Protocol::Http1, 1000).await;
+        let read = slow_reader.read_body(Duration::from_secs(20)).await;
         assert!(read.is_ok(), "{protocol:?}: {read:?}");
-        timeout(PROBE_TIMEOUT, next.fetch()).await.unwrap().unwrap();
-        drop((slow, next));
+        timeout(PROBE_TIMEOUT, next_client.fetch())
+            .await
+            .unwrap()
+            .unwrap();
+        drop((slow_reader, next_client));
         network.server.stop().await;
     }
 }
@@ -280,11 +283,14 @@ async fn a_probe_is_served_among_clients_that_read_slowly_or_never() {
 async fn an_evicted_client_may_finish_reading_a_response_that_has_left_the_server() {
     let network = Network::start(ConnectionLimit::new("client", 1));
     let protocol = Protocol::Http2(1 << 20);
-    let mut slow = network.connect(protocol, 1 << 20).await;
-    slow.request().await.unwrap();
-    slow.read_head().await.unwrap();
-    let mut next = network.connect(Protocol::Http1, 1000).await;
-    slow.read_body(Duration::from_secs(1)).await.unwrap();
-    timeout(PROBE_TIMEOUT, next.fetch()).await.unwrap().unwrap();
+    let mut slow_reader = network.connect(protocol, 1 << 20).await;
+    slow_reader.request().await.unwrap();
+    slow_reader.read_head().await.unwrap();
+    let mut next_client = network.connect(Protocol::Http1, 1000).await;
+    slow_reader.read_body(Duration::from_secs(1)).await.unwrap();
+    timeout(PROBE_TIMEOUT, next_client.fetch())
+        .await
+        .unwrap()
+        .unwrap();
     network.server.stop().await;
 }

@@ -36,7 +36,7 @@ use super::{
     server_options, service_options,
 };
 
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const OBSERVE: &str = "/v3electionpb.Election/Observe";
 
 /// An HTTP/2 connection whose frames the test reads itself.
@@ -67,7 +67,7 @@ impl FrameReader {
                 }
             }
         };
-        timeout(DEADLINE, next).await.expect("no frame arrived")
+        timeout(TIMEOUT, next).await.expect("no frame arrived")
     }
 }
 
@@ -88,7 +88,7 @@ fn open(client: &mut SendRequest<Bytes>, path: &str) -> (ResponseFuture, SendStr
 
 fn library_client(server: &Server) -> node_client::Client {
     let mut config = node_client::Config::new(&server.address.to_string());
-    config.timeout = DEADLINE;
+    config.timeout = TIMEOUT;
     node_client::Client::new(config).unwrap()
 }
 
@@ -166,7 +166,7 @@ async fn a_stream_that_ends_before_its_first_message_sends_only_trailers() {
     ] {
         let (response, mut requests) = open(&mut client, path);
         requests.send_data(Bytes::from_static(data), true).unwrap();
-        let response = timeout(DEADLINE, response).await.unwrap().unwrap();
+        let response = timeout(TIMEOUT, response).await.unwrap().unwrap();
         assert!(response.body().is_end_stream());
         let headers = response.headers();
         assert_eq!(headers["content-type"], "application/grpc+proto");
@@ -191,7 +191,7 @@ async fn only_a_client_that_has_sent_no_request_gets_headers_before_a_message() 
     requests.send_data(progress, false).unwrap();
     for path in [WatchRequest::PATH, LeaseKeepAliveRequest::PATH] {
         let (response, _requests) = open(&mut client, path);
-        let response = timeout(DEADLINE, response).await.unwrap().unwrap();
+        let response = timeout(TIMEOUT, response).await.unwrap().unwrap();
         assert!(!response.body().is_end_stream());
     }
     assert!(observe.now_or_never().is_none());
@@ -203,7 +203,7 @@ async fn only_a_client_that_has_sent_no_request_gets_headers_before_a_message() 
 async fn shutdown_resets_a_watch_after_sending_flow_controlled_responses() {
     const PUTS: usize = 5;
     let options = ServiceOptions {
-        election_timeout: DEADLINE,
+        election_timeout: TIMEOUT,
         ..service_options()
     };
     let server = Server::with_options(options, server_options()).await;
@@ -220,7 +220,7 @@ async fn shutdown_resets_a_watch_after_sending_flow_controlled_responses() {
     server.stop.cancel();
     let mut received = Vec::new();
     let error = loop {
-        match timeout(DEADLINE, body.data()).await.unwrap().unwrap() {
+        match timeout(TIMEOUT, body.data()).await.unwrap().unwrap() {
             Ok(data) => {
                 let _ = body.flow_control().release_capacity(data.len());
                 received.extend(data);
@@ -252,7 +252,7 @@ async fn a_half_closed_watch_stays_open_without_watchers() {
         .unwrap();
     let mut body = response.await.unwrap().into_body();
     for is_canceled in [false, true] {
-        let mut data = timeout(DEADLINE, body.data())
+        let mut data = timeout(TIMEOUT, body.data())
             .await
             .unwrap()
             .unwrap()
@@ -314,7 +314,7 @@ async fn the_client_library_keeps_a_connection_with_many_unread_small_frames() {
         stream.requests.send(&create).await.unwrap();
     }
     let mut next = async || -> WatchResponse {
-        let next = timeout(DEADLINE, stream.responses.next()).await;
+        let next = timeout(TIMEOUT, stream.responses.next()).await;
         next.unwrap().unwrap().unwrap()
     };
     for _ in 0..WATCHERS {

@@ -45,9 +45,13 @@ async fn responses_have_a_header_with_member_and_revision() {
     assert_eq!((range.header, range.count), (header_at(3), 2));
 
     let delete = request::with_prev_kv(request::delete("a", "z"));
-    let deleted = client.call(delete).await.unwrap();
+    let delete_response = client.call(delete).await.unwrap();
     assert_eq!(
-        (deleted.header, deleted.deleted, deleted.prev_kvs.len()),
+        (
+            delete_response.header,
+            delete_response.deleted,
+            delete_response.prev_kvs.len()
+        ),
         (header_at(4), 2, 2)
     );
     server.stop().await;
@@ -125,8 +129,8 @@ async fn a_physical_compaction_returns_after_the_rows_are_deleted() {
         3
     );
 
-    let repeated = client.call(compaction).await;
-    assert_eq!(rejection(repeated).0, Code::OutOfRange);
+    let repeat_result = client.call(compaction).await;
+    assert_eq!(rejection(repeat_result).0, Code::OutOfRange);
     server.stop().await;
 }
 
@@ -234,13 +238,13 @@ async fn errors_for_invalid_requests_match_etcd() {
             "etcdserver: request is too large",
         ),
     ];
-    for (rejection, code, text) in cases {
-        assert_eq!(rejection, (code, text.to_string()));
+    for (rejection, code, message) in cases {
+        assert_eq!(rejection, (code, message.to_string()));
     }
     server.stop().await;
 }
 
-/// Members up to 3.6 handle such a transaction differently once it is in the log.
+/// Members running etcd 3.6 or older handle such a transaction differently once it is in the log.
 #[tokio::test]
 async fn a_txn_that_reads_an_unavailable_revision_is_rejected_before_it_is_proposed() {
     let (server, client) = Server::with_client().await;
@@ -257,7 +261,7 @@ async fn a_txn_that_reads_an_unavailable_revision_is_rejected_before_it_is_propo
         client.call(request)
     };
     let applied_before = server.member.applied_index();
-    for (revision, text) in [
+    for (revision, message) in [
         (2, "etcdserver: mvcc: required revision has been compacted"),
         (
             5,
@@ -265,7 +269,7 @@ async fn a_txn_that_reads_an_unavailable_revision_is_rejected_before_it_is_propo
         ),
     ] {
         let rejection = rejection(write_and_read(revision).await);
-        assert_eq!(rejection, (Code::OutOfRange, text.to_string()));
+        assert_eq!(rejection, (Code::OutOfRange, message.to_string()));
     }
     assert_eq!(server.member.applied_index(), applied_before);
     let response = write_and_read(3).await.unwrap();
@@ -302,7 +306,7 @@ async fn a_full_store_raises_one_alarm_and_still_allows_reads_and_deletes() {
     client.call(request::delete("a", "")).await.unwrap();
 
     let disarm = request::alarm(AlarmAction::Deactivate, MEMBER.0, AlarmType::Nospace);
-    let disarmed = client.call(disarm).await.unwrap();
-    assert_eq!(disarmed.alarms, [nospace_alarm]);
+    let disarm_response = client.call(disarm).await.unwrap();
+    assert_eq!(disarm_response.alarms, [nospace_alarm]);
     server.stop().await;
 }

@@ -107,23 +107,23 @@ async fn under_memory_pressure_stalled_clients_hold_small_chunks_and_finish_late
 }
 
 #[tokio::test]
-async fn a_sorted_range_waits_for_the_memory_of_its_list() {
+async fn a_sorted_range_waits_for_memory_while_an_unsorted_one_proceeds() {
     let server = Server::with_small_budget(NEVER, NEVER).await;
     server.fill(3 * KEYS, "v");
-    let sorted = RangeRequest {
+    let sorted_request = RangeRequest {
         sort_order: SortOrder::Descend as i32,
         ..all_keys()
     };
     let reserved = server.exhaust_budget(Kind::Whole);
     let client = server.client().await;
-    let request = sorted.clone();
+    let request = sorted_request.clone();
     let rpc = tokio::spawn(async move { client.call(request).await });
     until(|| server.in_flight("waiting", "whole") == 1).await;
-    let unsorted = server.client().await.call(all_keys()).await.unwrap();
-    assert_eq!(unsorted.kvs.len(), 3 * KEYS);
+    let unsorted_response = server.client().await.call(all_keys()).await.unwrap();
+    assert_eq!(unsorted_response.kvs.len(), 3 * KEYS);
     drop(reserved);
     let response: RangeResponse = rpc.await.unwrap().unwrap();
-    assert!(response == server.full_response(&sorted));
+    assert!(response == server.full_response(&sorted_request));
     server.stop_when_drained().await;
 }
 
@@ -139,10 +139,10 @@ async fn an_oversized_response_is_rejected_without_reading_but_writes_are_applie
     let put = Request::RequestPut(request::put("written", "yes"));
     for request in [txn(reads.clone()), txn(reads.into_iter().chain([put]))] {
         let before = server.member.disk.bytes_read();
-        let (code, text) = rejection(client.call(request).await);
+        let (code, message) = rejection(client.call(request).await);
         assert!(server.member.disk.bytes_read() - before < 1 << 20);
         assert_eq!(code, Code::ResourceExhausted);
-        let length = text.strip_prefix("grpc: trying to send message larger than max (");
+        let length = message.strip_prefix("grpc: trying to send message larger than max (");
         let length = length.and_then(|rest| rest.strip_suffix(" vs. 2147483647)"));
         let bytes_per_range = length.unwrap().parse::<usize>().unwrap() / 600;
         assert!(bytes_per_range.abs_diff(server.full_response(&all_keys()).encoded_len()) < 100);
@@ -158,13 +158,13 @@ async fn a_large_delete_returns_its_previous_records() {
     let before = server.full_response(&all_keys());
     let delete = request::with_prev_kv(request::delete("k", "l"));
     let client = server.client().await;
-    let deleted = client.call(delete).await;
+    let delete_result = client.call(delete).await;
     let expected = DeleteRangeResponse {
         header: server.full_response(&all_keys()).header,
         deleted: KEYS as i64,
         prev_kvs: before.kvs,
     };
-    assert!(deleted.is_ok_and(|deleted| deleted == expected));
+    assert!(delete_result.is_ok_and(|response| response == expected));
     server.stop_when_drained().await;
 }
 
@@ -175,11 +175,11 @@ async fn a_delete_whose_prev_kvs_cannot_be_read_reports_that_it_was_applied() {
     let read_permits = server.exhaust_budget(Kind::Read);
     let delete = request::with_prev_kv(request::delete("k", "l"));
     let client = server.client().await;
-    let deleted = client.call(delete).await;
-    let (code, text) = rejection::<DeleteRangeResponse>(deleted);
+    let delete_result = client.call(delete).await;
+    let (code, message) = rejection::<DeleteRangeResponse>(delete_result);
     assert!(
-        code == Code::Unknown && text.contains("was applied"),
-        "{text}"
+        code == Code::Unknown && message.contains("was applied"),
+        "{message}"
     );
     drop(read_permits);
     server.stop_when_drained().await;

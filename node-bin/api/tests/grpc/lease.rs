@@ -38,14 +38,22 @@ impl Client {
 #[tokio::test]
 async fn a_lease_gets_at_least_the_minimum_ttl_and_an_id() {
     let (server, client) = Server::with_client().await;
-    let granted = client.grant(0, -5).await.unwrap();
+    let grant_response = client.grant(0, -5).await.unwrap();
     assert_eq!(
-        (granted.id, granted.ttl, granted.error.as_str()),
+        (
+            grant_response.id,
+            grant_response.ttl,
+            grant_response.error.as_str()
+        ),
         (77, 2, "")
     );
-    assert_eq!(granted.header.unwrap().revision, 1, "a grant takes none");
-    let granted = client.grant(-3, 9_000_000_000).await.unwrap();
-    assert_eq!((granted.id, granted.ttl), (-3, 9_000_000_000));
+    assert_eq!(
+        grant_response.header.unwrap().revision,
+        1,
+        "a grant takes none"
+    );
+    let grant_response = client.grant(-3, 9_000_000_000).await.unwrap();
+    assert_eq!((grant_response.id, grant_response.ttl), (-3, 9_000_000_000));
     assert_eq!(
         rejection(client.grant(-3, 10).await),
         (
@@ -53,7 +61,7 @@ async fn a_lease_gets_at_least_the_minimum_ttl_and_an_id() {
             "etcdserver: lease already exists".into()
         )
     );
-    // Permission is checked before existence.
+    // The TTL is validated before the check for an existing lease.
     assert_eq!(
         rejection(client.grant(-3, 9_000_000_001).await),
         (Code::OutOfRange, "etcdserver: too large lease TTL".into())
@@ -62,7 +70,7 @@ async fn a_lease_gets_at_least_the_minimum_ttl_and_an_id() {
 }
 
 #[tokio::test]
-async fn the_time_to_live_is_rounded_down_and_minus_one_without_a_lease() {
+async fn time_to_live_is_rounded_down_and_is_minus_one_for_an_unknown_lease() {
     let (server, client) = Server::with_client().await;
     client.grant(5, 100).await.unwrap();
     client.attach("b", 5).await.unwrap();
@@ -84,12 +92,12 @@ async fn a_revoked_lease_deletes_its_keys() {
     client.grant(6, 50).await.unwrap();
     client.attach("a", 5).await.unwrap();
     let leases = async || -> Vec<i64> {
-        let listed = client.call(LeaseLeasesRequest {}).await.unwrap();
-        listed.leases.iter().map(|lease| lease.id).collect()
+        let list_response = client.call(LeaseLeasesRequest {}).await.unwrap();
+        list_response.leases.iter().map(|lease| lease.id).collect()
     };
     assert_eq!(leases().await, [6, 5], "the one that ends first in front");
-    let revoked = client.revoke(5).await.unwrap();
-    assert_eq!(revoked.header.unwrap().revision, 3);
+    let revoke_response = client.revoke(5).await.unwrap();
+    assert_eq!(revoke_response.header.unwrap().revision, 3);
     assert_eq!(client.get("a").await.unwrap().count, 0);
     assert_eq!(leases().await, [6]);
     let not_found = (
@@ -115,8 +123,8 @@ async fn keep_alive_responses_arrive_in_order_even_for_unknown_leases() {
         .await
         .unwrap();
     let mut next = async || {
-        let renewed = renewals.message().await.unwrap();
-        renewed.map(|renewed| (renewed.id, renewed.ttl, renewed.header.unwrap().revision))
+        let response = renewals.message().await.unwrap();
+        response.map(|response| (response.id, response.ttl, response.header.unwrap().revision))
     };
     assert_eq!(next().await, Some((5, 100, 1)));
     assert_eq!(next().await, Some((6, 0, 1)));
@@ -139,8 +147,8 @@ async fn a_shutdown_closes_a_renewal_stream_between_renewals() {
     let mut renewals = renewals.await.unwrap();
     server.stop.cancel();
     assert_eq!(renewals.message().await.unwrap().unwrap().ttl, 100);
-    let closed = renewals.message().await.unwrap_err();
-    assert!(super::is_shutdown_reset(&closed), "{closed:?}");
+    let status = renewals.message().await.unwrap_err();
+    assert!(super::is_shutdown_reset(&status), "{status:?}");
     server.stop().await;
 }
 
@@ -176,7 +184,7 @@ async fn a_lease_is_renewed_only_for_users_who_may_write_its_keys() {
         root.grant(id, 100).await.unwrap();
         root.attach(key, id).await.unwrap();
     }
-    for (client, id, outcome) in [
+    for (client, id, expected) in [
         (&user, 5, Ok(100)),
         (&user, 6, Err("etcdserver: permission denied")),
         (&anonymous, 5, Err("etcdserver: user name is empty")),
@@ -184,14 +192,14 @@ async fn a_lease_is_renewed_only_for_users_who_may_write_its_keys() {
     ] {
         let requests = stream::iter([LeaseKeepAliveRequest { id }]);
         let renewals = client.open_stream::<_, LeaseKeepAliveResponse>(KEEP_ALIVE, requests);
-        let renewed = match renewals.await {
+        let result = match renewals.await {
             Ok(mut renewals) => renewals.message().await,
             Err(status) => Err(status),
         };
-        let renewed = renewed.map(|renewed| renewed.unwrap().ttl);
+        let renewed = result.map(|renewed| renewed.unwrap().ttl);
         assert_eq!(
             renewed.as_ref().map_err(Status::message),
-            outcome.as_ref().map_err(|text| *text)
+            expected.as_ref().map_err(|text| *text)
         );
     }
     server.stop().await;

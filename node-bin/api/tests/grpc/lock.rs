@@ -10,7 +10,7 @@ use tonic::{Code, Status};
 
 use super::{Client, Server, rejection};
 
-const DEADLINE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Client {
     async fn lock(&self, name: &str, lease: i64) -> Result<LockResponse, Status> {
@@ -31,10 +31,10 @@ impl Client {
         lease: i64,
     ) -> JoinHandle<Result<LockResponse, Status>> {
         let client = self.clone();
-        let waiting = tokio::spawn(async move { client.lock(name, lease).await });
+        let lock_task = tokio::spawn(async move { client.lock(name, lease).await });
         self.wait_for_key(&format!("{name}/{lease:x}"), true).await;
-        assert!(!waiting.is_finished());
-        waiting
+        assert!(!lock_task.is_finished());
+        lock_task
     }
 
     /// Waits until a key exists, or until it does not.
@@ -64,7 +64,7 @@ async fn a_released_lock_goes_to_the_next_waiter() {
     let second_lock = tokio::spawn(async move { second_client.lock("l", -2).await });
     client.wait_for_key("l/-2", true).await;
     let unlock_header = client.unlock("l/1f").await.unwrap().header.unwrap();
-    let second = timeout(DEADLINE, second_lock)
+    let second = timeout(TIMEOUT, second_lock)
         .await
         .unwrap()
         .unwrap()
@@ -89,10 +89,10 @@ async fn a_cancelled_lock_request_deletes_its_key() {
 async fn a_waiter_whose_lease_expired_gets_no_lock() {
     let (server, client) = with_two_leases().await;
     client.lock("l", 1).await.unwrap();
-    let waiting = client.wait_for_lock("l", 2).await;
+    let lock_task = client.wait_for_lock("l", 2).await;
     client.revoke(2).await.unwrap();
     client.unlock("l/1").await.unwrap();
-    let result = timeout(DEADLINE, waiting).await.unwrap().unwrap();
+    let result = timeout(TIMEOUT, lock_task).await.unwrap().unwrap();
     let expired = (Code::Unknown, "mutex: session is expired".to_string());
     assert_eq!(rejection(result), expired);
     server.stop().await;
@@ -102,11 +102,11 @@ async fn a_waiter_whose_lease_expired_gets_no_lock() {
 async fn a_stopping_member_retains_the_keys_of_lock_waiters() {
     let (server, client) = with_two_leases().await;
     client.lock("l", 1).await.unwrap();
-    let waiting = client.wait_for_lock("l", 2).await;
+    let lock_task = client.wait_for_lock("l", 2).await;
     let member = server.member.clone();
     server.stop().await;
     let stopped = (Code::Unavailable, "etcdserver: server stopped".to_string());
-    assert_eq!(rejection(waiting.await.unwrap()), stopped);
+    assert_eq!(rejection(lock_task.await.unwrap()), stopped);
     let waiter_key = member.reader().range(&request::get("l/2")).unwrap();
     assert_eq!(waiter_key.count, 1);
 }
@@ -129,9 +129,9 @@ async fn lock_errors_have_a_message_and_code_unknown() {
 #[tokio::test]
 async fn a_lock_request_without_a_lease_is_granted_one() {
     let (server, client) = Server::with_client().await;
-    let locked = client.lock("l", 0).await.unwrap();
+    let lock_response = client.lock("l", 0).await.unwrap();
     // The lease id that the member generated.
-    assert_eq!(locked.key, "l/4d");
+    assert_eq!(lock_response.key, "l/4d");
     let lease = client.time_to_live(0x4d).await;
     assert_eq!(
         (lease.granted_ttl, &*lease.keys),

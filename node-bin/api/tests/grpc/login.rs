@@ -191,7 +191,7 @@ async fn authentication_errors_match_etcd() {
 /// Members running 3.4 ignore the hash and would store the hash of an empty password.
 #[tokio::test]
 async fn passwords_are_in_the_log_only_for_old_members() {
-    for (version, logged) in [(None, false), (Some("3.4.0"), true), (Some("3.6.0"), false)] {
+    for (version, is_logged) in [(None, false), (Some("3.4.0"), true), (Some("3.6.0"), false)] {
         let server = Server::start().await;
         if let Some(version) = version {
             server.member.set_cluster_version(version);
@@ -210,7 +210,7 @@ async fn passwords_are_in_the_log_only_for_old_members() {
             .auth_user_add
             .unwrap()
             .password;
-        assert_eq!(!password.is_empty(), logged, "{version:?}");
+        assert_eq!(!password.is_empty(), is_logged, "{version:?}");
         server.stop().await;
     }
 }

@@ -59,7 +59,7 @@ use backend::{MAX_REQUEST_BYTES, TestMember};
 use transport_http::{ConnectionLimit, HandshakeFailures, SharedRecorder};
 
 /// Largest request message of the test server, in bytes.
-const RECEIVE_MAX: usize = 200_000;
+const MAX_RECEIVE_BYTES: usize = 200_000;
 
 /// Length of the response of `/large`. It exceeds the buffers of a socket.
 const LARGE_BYTES: usize = 64 << 20;
@@ -79,7 +79,7 @@ struct Server {
 
 fn service_options() -> ServiceOptions {
     ServiceOptions {
-        receive_max: RECEIVE_MAX,
+        receive_max: MAX_RECEIVE_BYTES,
         slow: SlowThresholds::NEVER,
         election_timeout: Duration::from_millis(10),
         request_bytes_max: MAX_REQUEST_BYTES as u64,
@@ -215,39 +215,39 @@ impl Client {
     }
 
     /// Sends a unary request to the method that its type belongs to.
-    async fn call<Q: Method>(&self, request: Q) -> Result<Q::Response, Status> {
-        self.call_method(&Q::PATH[1..], request).await
+    async fn call<Req: Method>(&self, request: Req) -> Result<Req::Response, Status> {
+        self.call_method(&Req::PATH[1..], request).await
     }
 
     /// Calls `package.Service/Method`.
-    async fn call_method<Q, A>(&self, method: &str, request: Q) -> Result<A, Status>
+    async fn call_method<Req, Resp>(&self, method: &str, request: Req) -> Result<Resp, Status>
     where
-        Q: Message + Default + 'static,
-        A: Message + Default + 'static,
+        Req: Message + Default + 'static,
+        Resp: Message + Default + 'static,
     {
         let mut client =
             tonic::client::Grpc::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
         client.ready().await.unwrap();
         let path = format!("/{method}").parse().unwrap();
-        let codec = tonic_prost::ProstCodec::<Q, A>::default();
+        let codec = tonic_prost::ProstCodec::<Req, Resp>::default();
         let result = client.unary(self.request(request), path, codec).await;
         result.map(|response| response.into_inner())
     }
 
     /// Starts a streaming RPC. Returns `Err` if it is rejected immediately.
-    async fn open_stream<Q, A>(
+    async fn open_stream<Req, Resp>(
         &self,
         method: &str,
-        requests: impl Stream<Item = Q> + Send + 'static,
-    ) -> Result<Streaming<A>, Status>
+        requests: impl Stream<Item = Req> + Send + 'static,
+    ) -> Result<Streaming<Resp>, Status>
     where
-        Q: Message + Default + 'static,
-        A: Message + Default + 'static,
+        Req: Message + Default + 'static,
+        Resp: Message + Default + 'static,
     {
         let mut client = tonic::client::Grpc::new(self.channel.clone());
         client.ready().await.unwrap();
         let path = format!("/{method}").parse().unwrap();
-        let codec = tonic_prost::ProstCodec::<Q, A>::default();
+        let codec = tonic_prost::ProstCodec::<Req, Resp>::default();
         let result = client.streaming(self.request(requests), path, codec).await;
         result.map(|response| response.into_inner())
     }
@@ -278,7 +278,7 @@ fn is_shutdown_reset(status: &Status) -> bool {
 }
 
 /// Returns the code and message of a failed RPC.
-fn rejection<A: std::fmt::Debug>(result: Result<A, Status>) -> (Code, String) {
+fn rejection<Resp: std::fmt::Debug>(result: Result<Resp, Status>) -> (Code, String) {
     let status = result.unwrap_err();
     (status.code(), status.message().to_string())
 }

@@ -18,7 +18,7 @@ use testkit::request;
 use tonic::Code;
 
 use super::{
-    RECEIVE_MAX, Server,
+    MAX_RECEIVE_BYTES, Server,
     backend::{CLUSTER, MEMBER, TERM, TestMember},
     rejection, until,
 };
@@ -40,10 +40,13 @@ async fn server_error_codes_and_messages_match_etcd() {
         (Apply(ApplyError::AuthOldRevision), Code::InvalidArgument),
     ];
     for (error, code) in errors {
-        let text = error.to_string();
+        let message = error.to_string();
         server.member.failures.lock().extend([error.clone(), error]);
-        assert_eq!(rejection(client.put("a", "1").await), (code, text.clone()));
-        assert_eq!(rejection(client.get("a").await), (code, text));
+        assert_eq!(
+            rejection(client.put("a", "1").await),
+            (code, message.clone())
+        );
+        assert_eq!(rejection(client.get("a").await), (code, message));
     }
     server.stop().await;
 }
@@ -94,7 +97,7 @@ async fn a_learner_serves_status_and_serializable_reads_but_rejects_other_rpcs()
 #[tokio::test]
 async fn only_requests_have_a_size_limit() {
     let (server, client) = Server::with_client().await;
-    let value = Bytes::from(vec![7; RECEIVE_MAX]);
+    let value = Bytes::from(vec![7; MAX_RECEIVE_BYTES]);
     let put = request::put("a", value);
     let error = rejection(
         client
@@ -102,8 +105,9 @@ async fn only_requests_have_a_size_limit() {
             .await,
     );
     let size = prost::Message::encoded_len(&put);
-    let text = format!("grpc: received message larger than max ({size} vs. {RECEIVE_MAX})");
-    assert_eq!(error, (Code::ResourceExhausted, text));
+    let message =
+        format!("grpc: received message larger than max ({size} vs. {MAX_RECEIVE_BYTES})");
+    assert_eq!(error, (Code::ResourceExhausted, message));
 
     for number in 0..60 {
         client
@@ -119,12 +123,15 @@ async fn only_requests_have_a_size_limit() {
 #[tokio::test]
 async fn unknown_methods_are_unimplemented() {
     let (server, client) = Server::with_client().await;
-    let (code, text) = rejection(
+    let (code, message) = rejection(
         client
             .call_method::<_, RangeResponse>("a.B/C", RangeRequest::default())
             .await,
     );
-    assert_eq!((code, &*text), (Code::Unimplemented, "unknown service a.B"));
+    assert_eq!(
+        (code, &*message),
+        (Code::Unimplemented, "unknown service a.B")
+    );
     server.stop().await;
 }
 
@@ -215,7 +222,7 @@ async fn filling_a_header_preserves_an_existing_revision() {
 }
 
 #[tokio::test]
-async fn a_fault_keeps_its_code_when_a_prefix_limit_waits_for_the_leader() {
+async fn a_fault_during_a_prefix_quota_check_keeps_its_code_and_message() {
     let (server, client) = Server::with_client().await;
     let config = node_config::Config::from_flags(&["--quota-prefix=a=1"]).unwrap();
     let limits = PrefixLimits::new(&config, &server.metrics.recorder()).unwrap();

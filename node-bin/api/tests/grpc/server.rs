@@ -41,13 +41,16 @@ async fn http_and_grpc_share_the_port() {
             "{response}"
         );
     }
-    let missing = exchange(
+    let not_found_response = exchange(
         &server,
         "PUT /v2/keys HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n",
         100,
     )
     .await;
-    assert!(missing.starts_with("HTTP/1.1 404 "), "{missing}");
+    assert!(
+        not_found_response.starts_with("HTTP/1.1 404 "),
+        "{not_found_response}"
+    );
     assert!(server.client().await.put("a", "1").await.is_ok());
     server.stop().await;
 }
@@ -61,9 +64,9 @@ async fn a_half_closed_socket_gets_the_response_to_a_probe_but_cancels_a_watch()
         let mut stream = connect_and_send(&server, request.as_bytes()).await;
         stream.shutdown().await.unwrap();
         let mut response = String::new();
-        let closed = stream.read_to_string(&mut response);
-        let closed = tokio::time::timeout(Duration::from_secs(20), closed).await;
-        closed.unwrap().unwrap();
+        let read = stream.read_to_string(&mut response);
+        let read_result = tokio::time::timeout(Duration::from_secs(20), read).await;
+        read_result.unwrap().unwrap();
         assert!(response.ends_with("\r\n\r\nthree"), "{response}");
     }
     server.stop().await;
@@ -90,7 +93,7 @@ async fn concurrent_streams_of_a_client_are_limited() {
     for result in rpcs.join_all().await {
         result.unwrap();
     }
-    assert_eq!(member.waiting_max.load(SeqCst), 2);
+    assert_eq!(member.max_waiting.load(SeqCst), 2);
     server.stop().await;
 }
 
@@ -138,17 +141,17 @@ async fn assert_serves_after(server: &Server, frames: Vec<u8>, stream: u32) {
 
 #[tokio::test]
 async fn cancelling_many_streams_does_not_close_the_connection() {
-    const CANCELLED: u32 = 2000;
+    const CANCELLED_STREAMS: u32 = 2000;
     const CANCEL: [u8; 4] = [0, 0, 0, 8];
     let server = Server::start().await;
     let mut frames = Vec::new();
-    for number in 0..CANCELLED {
+    for number in 0..CANCELLED_STREAMS {
         let stream = 2 * number + 1;
         let flags = END_HEADERS | END_STREAM;
         frames.extend(frame(HEADERS, flags, stream, GET_VERSION));
         frames.extend(frame(RST_STREAM, 0, stream, &CANCEL));
     }
-    assert_serves_after(&server, frames, 2 * CANCELLED + 1).await;
+    assert_serves_after(&server, frames, 2 * CANCELLED_STREAMS + 1).await;
     server.stop().await;
 }
 
@@ -240,8 +243,8 @@ async fn a_connection_is_closed_if_no_first_request_arrives() {
     };
     let server = Server::with_options(service_options(), options).await;
     let request = b"GET /version HTTP/1.1\r\nhost: a\r\n\r\n";
-    let mut active = connect_and_send(&server, request).await;
-    read_version(&mut active).await;
+    let mut active_socket = connect_and_send(&server, request).await;
+    read_version(&mut active_socket).await;
     for bytes in [&b""[..], b"P", b"PRI", b"GET / HT"] {
         let mut idle_socket = connect_and_send(&server, bytes).await;
         let mut rest = Vec::new();
@@ -249,8 +252,8 @@ async fn a_connection_is_closed_if_no_first_request_arrives() {
         let result = tokio::time::timeout(Duration::from_secs(20), read).await;
         assert!(result.is_ok(), "{bytes:?} stays");
     }
-    active.write_all(request).await.unwrap();
-    read_version(&mut active).await;
+    active_socket.write_all(request).await.unwrap();
+    read_version(&mut active_socket).await;
     server.stop().await;
 }
 
@@ -283,9 +286,9 @@ async fn shutdown_lets_rpcs_finish_and_closes_idle_connections() {
         ..server_options()
     };
     let server = Server::with_options(service_options(), options).await;
-    let busy = server.client().await;
-    let idle = server.client().await;
-    idle.put("a", "1").await.unwrap();
+    let busy_client = server.client().await;
+    let idle_client = server.client().await;
+    idle_client.put("a", "1").await.unwrap();
     let silent_socket = TcpStream::connect(server.address).await.unwrap();
     let mut keep_alive_socket = TcpStream::connect(server.address).await.unwrap();
     keep_alive_socket
@@ -295,7 +298,7 @@ async fn shutdown_lets_rpcs_finish_and_closes_idle_connections() {
     keep_alive_socket.read_u8().await.unwrap();
 
     server.member.gate.forget_permits(Semaphore::MAX_PERMITS);
-    let rpc = tokio::spawn(async move { busy.put("b", "1").await });
+    let rpc = tokio::spawn(async move { busy_client.put("b", "1").await });
     until(|| server.member.waiting() == 1).await;
     server.stop.cancel();
     // The RPC continues while new connections are refused.
@@ -315,7 +318,7 @@ async fn shutdown_lets_rpcs_finish_and_closes_idle_connections() {
     );
     until(|| server.task.is_finished()).await;
     server.task.await.unwrap();
-    drop((idle, silent_socket, keep_alive_socket));
+    drop((idle_client, silent_socket, keep_alive_socket));
 }
 
 #[tokio::test]

@@ -69,13 +69,13 @@ impl Fixture {
             is_secure: false,
             common_name: None,
         };
-        let caller = ClientContext::new(client, metadata.collect())?;
+        let client_context = ClientContext::new(client, metadata.collect())?;
         let method = self.grpc.method(path).unwrap();
         let first = stream::iter([Ok(Bytes::from_static(b"ping"))]);
         let mut inbound = RequestMessages::Messages(first.chain(stream::pending()).boxed());
         let reply = self
             .services
-            .stream(method, caller, |_, responses| async move {
+            .stream(method, client_context, |_, responses| async move {
                 while let Some(request) = inbound.next().await? {
                     responses.send(&request).await?;
                 }

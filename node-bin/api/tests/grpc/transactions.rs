@@ -128,13 +128,13 @@ struct Writes<'a> {
 /// Collects the writes of a list, including both lists of nested transactions. Fails if a key is put twice, or put and
 /// deleted. A key may occur in both lists of a nested transaction, because only one is executed.
 fn collect_writes(ops: &[RequestOp]) -> Result<Writes<'_>, ApplyError> {
-    let mut all = Writes::default();
+    let mut writes = Writes::default();
     for op in ops {
         if let Some(Request::RequestDeleteRange(request)) = &op.request {
             match KeyInterval::new(&request.key, &request.range_end) {
                 // etcd does not detect overlaps with open-ended ranges, and both servers must accept the same requests.
                 KeyInterval::From(_) => {}
-                interval => all.deletions.add(interval),
+                interval => writes.deletions.add(interval),
             }
         }
     }
@@ -145,20 +145,20 @@ fn collect_writes(ops: &[RequestOp]) -> Result<Writes<'_>, ApplyError> {
         let success = collect_writes(&request.success)?;
         let failure = collect_writes(&request.failure)?;
         for key in &success.puts {
-            all.put(key, false)?;
+            writes.put(key, false)?;
         }
         for key in &failure.puts {
-            all.put(key, success.puts.contains(key))?;
+            writes.put(key, success.puts.contains(key))?;
         }
-        all.deletions.add_all(success.deletions);
-        all.deletions.add_all(failure.deletions);
+        writes.deletions.add_all(success.deletions);
+        writes.deletions.add_all(failure.deletions);
     }
     for op in ops {
         if let Some(Request::RequestPut(request)) = &op.request {
-            all.put(&request.key, false)?;
+            writes.put(&request.key, false)?;
         }
     }
-    Ok(all)
+    Ok(writes)
 }
 
 impl<'a> Writes<'a> {
@@ -199,7 +199,7 @@ fn store() -> Store {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
     #[test]
-    fn a_checked_transaction_has_a_result_on_every_member(
+    fn a_validated_transaction_applies_without_a_fatal_error(
         transactions in prop::collection::vec(transaction(true), 20..40)
     ) {
         let mut store = store();

@@ -21,7 +21,7 @@ use super::{
     backend::{CLUSTER, MEMBER, TERM},
 };
 
-const DEADLINE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 struct WatchClient {
     requests: mpsc::Sender<WatchRequest>,
@@ -62,7 +62,7 @@ impl WatchClient {
     }
 
     async fn message(&mut self) -> Result<Option<WatchResponse>, Status> {
-        let message = timeout(DEADLINE, self.responses.message());
+        let message = timeout(TIMEOUT, self.responses.message());
         message.await.expect("nothing came")
     }
 
@@ -120,8 +120,8 @@ async fn a_stream_without_watches_stays_open_after_the_last_request() {
     assert!(watcher.next().await.canceled);
     watcher.requests = mpsc::channel(1).0;
     server.stop().await;
-    let closed = watcher.message().await.unwrap_err();
-    assert!(super::is_shutdown_reset(&closed), "{closed:?}");
+    let status = watcher.message().await.unwrap_err();
+    assert!(super::is_shutdown_reset(&status), "{status:?}");
 }
 
 #[tokio::test]
@@ -139,8 +139,8 @@ async fn a_large_revision_is_sent_in_fragments_on_request() {
     unfragmented.create(request(false)).await;
     let mut fragmented = WatchClient::open(&client).await;
     fragmented.create(request(true)).await;
-    let deleted = client.call(request::delete("a", "z"));
-    assert_eq!(deleted.await.unwrap().deleted, 4);
+    let delete_rpc = client.call(request::delete("a", "z"));
+    assert_eq!(delete_rpc.await.unwrap().deleted, 4);
     let response = unfragmented.next().await;
     assert_eq!((response.events.len(), response.fragment), (4, false));
     let first = fragmented.next().await;
@@ -168,8 +168,8 @@ async fn a_revision_of_megabytes_reaches_each_watcher_of_a_stream_in_order() {
         };
         watcher.create(request).await;
     }
-    let deleted = client.call(request::delete("k", "l"));
-    assert_eq!(deleted.await.unwrap().deleted, KEYS as i64);
+    let delete_rpc = client.call(request::delete("k", "l"));
+    assert_eq!(delete_rpc.await.unwrap().deleted, KEYS as i64);
     client.put("k", "later").await.unwrap();
     // The sizes of the previous values, by watcher. The later put has none.
     let mut received = [vec![], vec![], vec![]];
@@ -232,13 +232,13 @@ async fn a_slow_client_delays_no_other_and_gets_all_events() {
     }
     let slow_watchers = server.metric("etcd_debugging_mvcc_slow_watcher_total");
     assert_eq!(slow_watchers, 1.0);
-    let mut last = 0;
+    let mut last_revision = 0;
     let mut received = 0;
     while received < PUTS {
         for event in slow_watcher.next().await.events {
             let revision = event.kv.unwrap().mod_revision;
-            assert!(revision > last);
-            last = revision;
+            assert!(revision > last_revision);
+            last_revision = revision;
             received = received + 1;
         }
     }
@@ -256,10 +256,10 @@ async fn permissions_are_checked_only_when_a_watch_is_created() {
     let mut watcher = WatchClient::open(&client).await;
     watcher.create(watch("k", "")).await;
     enable_auth(&server);
-    let rejected = watcher.create(watch("k", "")).await;
-    assert_eq!((rejected.watch_id, rejected.canceled), (-1, true));
+    let rejection = watcher.create(watch("k", "")).await;
+    assert_eq!((rejection.watch_id, rejection.canceled), (-1, true));
     assert_eq!(
-        rejected.cancel_reason,
+        rejection.cancel_reason,
         "rpc error: code = InvalidArgument desc = etcdserver: user name is empty"
     );
     let mut other = WatchClient::open(&client.with_metadata("token", "what.1")).await;
@@ -332,7 +332,7 @@ async fn shutdown_advances_an_idle_watcher_past_the_compaction() {
         (idle_watch_id, 0)
     );
     assert_eq!(progress.header.unwrap().revision, revision);
-    let closed = watcher.message().await.unwrap_err();
-    assert!(super::is_shutdown_reset(&closed), "{closed:?}");
+    let status = watcher.message().await.unwrap_err();
+    assert!(super::is_shutdown_reset(&status), "{status:?}");
     server.stop().await;
 }

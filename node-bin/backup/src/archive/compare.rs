@@ -138,19 +138,19 @@ impl Archive {
                     Err(error) => return Err(error),
                 }
             }
-            let all = readable
+            let histories = readable
                 .iter()
                 .map(|(history, info)| HistoryWithInfo { history, info });
-            self.compare_among(all.collect(), only_history)
+            self.compare_among(histories.collect(), only_history)
         })
     }
 
     pub(super) fn compare_among(
         &self,
-        mut all: Vec<HistoryWithInfo<'_>>,
+        mut histories: Vec<HistoryWithInfo<'_>>,
         only_history: Option<HistoryId>,
     ) -> Result<Vec<Comparison>, BackupError> {
-        all.sort_by_key(|candidate| {
+        histories.sort_by_key(|candidate| {
             (
                 candidate.info.cluster_id,
                 candidate.history.first_base_index(),
@@ -158,7 +158,7 @@ impl Archive {
             )
         });
         let mut comparisons = Vec::new();
-        for cluster in all.chunk_by(|a, b| a.info.cluster_id == b.info.cluster_id) {
+        for cluster in histories.chunk_by(|a, b| a.info.cluster_id == b.info.cluster_id) {
             // The histories seen so far with their last indexes, in descending order of last index.
             let mut earlier_histories: Vec<(HistoryWithInfo<'_>, u64)> = Vec::new();
             for &later in cluster {
@@ -205,22 +205,22 @@ impl Archive {
             [pair.earlier, pair.later].map(|candidate| candidate.history.end().index);
         let mut indexes = vec![pair.start, earlier_end.clamp(pair.start, later_end)];
         indexes.dedup();
-        let mut matched = Vec::new();
+        let mut matching_indexes = Vec::new();
         let mut unknown_reason = None;
         for index in indexes {
             let result = match find_chain(pair.earlier, index, cluster) {
                 Ok(chain) => self.compare_states(pair, &chain, index),
-                Err(missing) => self.compare_keys(pair, missing),
+                Err(missing_index) => self.compare_keys(pair, missing_index),
             };
             match result.or_else(|error| pair.classify_error(error))? {
-                ComparisonResult::SameState(_) => matched.push(index),
+                ComparisonResult::SameState(_) => matching_indexes.push(index),
                 ComparisonResult::Unknown(reason) => unknown_reason = Some(reason),
                 conclusive => return Ok(conclusive),
             }
         }
         Ok(match unknown_reason {
-            Some(reason) if matched.is_empty() => ComparisonResult::Unknown(reason),
-            _ => ComparisonResult::SameState(matched),
+            Some(reason) if matching_indexes.is_empty() => ComparisonResult::Unknown(reason),
+            _ => ComparisonResult::SameState(matching_indexes),
         })
     }
 
@@ -255,12 +255,16 @@ impl Archive {
         })
     }
 
-    /// Compares the keys of two histories that have a gap between them, starting at entry `missing`. Like etcd's
+    /// Compares the keys of two histories that have a gap between them, starting at entry `missing_index`. Like etcd's
     /// corruption check, this compares HashKV results at the same revision and the same compaction revision.
     ///
     /// A compaction in the gap rules that out. However, each key that the later history inherited unchanged must still
     /// be identical in the earlier one.
-    fn compare_keys(&self, pair: Pair<'_>, missing: u64) -> Result<ComparisonResult, BackupError> {
+    fn compare_keys(
+        &self,
+        pair: Pair<'_>,
+        missing_index: u64,
+    ) -> Result<ComparisonResult, BackupError> {
         let end = pair.earlier.history.end();
         let (base, _) = pair.later.history.bases[0];
         if base.revision < end.revision {
@@ -288,7 +292,7 @@ impl Archive {
             ComparisonResult::SameKeys(end.revision)
         } else if later.records.is_empty() {
             ComparisonResult::Unknown(format!(
-                "entry {missing} is not in the backup, and every key was changed and compacted between the two histories"
+                "entry {missing_index} is not in the backup, and every key was changed and compacted between the two histories"
             ))
         } else {
             ComparisonResult::SameUnchangedKeys(later.records.len())

@@ -40,10 +40,10 @@ impl Archive {
         let mut bases = self
             .list(Some(history))?
             .into_iter()
-            .flat_map(|listed| listed.bases);
-        let found = bases
+            .flat_map(|history| history.bases);
+        let parent_base = bases
             .find(|(base, _)| base.parent.is_none() && Parent::from_base(history, *base) == parent);
-        let (full, full_bytes) = found.ok_or_else(|| {
+        let (full, full_bytes) = parent_base.ok_or_else(|| {
             let reason = format!(
                 "this incremental snapshot depends on the snapshot at entry {} of history {history}, which is \
                  missing; if you moved that history, copy it back",

@@ -151,13 +151,15 @@ impl History {
         }
     }
 
-    /// Returns the segments that contain entries in the range `(after, until]`.
+    /// Returns the segments that contain entries in the range `(after_index, end_index]`.
     pub(super) fn segments_between(
         &self,
-        after: u64,
-        until: u64,
+        after_index: u64,
+        end_index: u64,
     ) -> impl Iterator<Item = (SegmentName, u64)> + Clone {
         let segments = self.segments.iter().copied();
-        segments.filter(move |(name, _)| after < until && name.last > after && name.first <= until)
+        segments.filter(move |(name, _)| {
+            after_index < end_index && name.last > after_index && name.first <= end_index
+        })
     }
 }

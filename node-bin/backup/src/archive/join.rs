@@ -24,18 +24,18 @@ pub(super) struct Link<'a> {
 pub(super) type Chain<'a> = Vec<(Link<'a>, u64)>;
 
 impl Archive {
-    /// Reconstructs the database after entry `until`, stopping earlier if an entry would exceed `revision_max`. Returns
+    /// Reconstructs the database after entry `end_index`, stopping earlier if an entry would exceed `revision_max`. Returns
     /// `None` if the member's histories do not form a contiguous chain.
     pub(super) fn join(
         &self,
         history: &History,
-        until: u64,
+        end_index: u64,
         revision_max: i64,
     ) -> Result<Option<Replay>, BackupError> {
         let info = self.info(history)?;
-        let all = self.histories()?;
+        let histories = self.histories()?;
         let mut others = Vec::new();
-        for history in all.iter().filter(|other| other.id != history.id) {
+        for history in histories.iter().filter(|other| other.id != history.id) {
             match self.info(history) {
                 Ok(other_info)
                     if (other_info.cluster_id, other_info.member_id)
@@ -56,7 +56,7 @@ impl Archive {
         others.sort_by_key(|(earlier_ms, _)| *earlier_ms);
         let others = others.into_iter().map(|(_, link)| link).collect();
         let rules = info.rules;
-        let Some(chain) = build_chain(Link { history, rules }, others, until) else {
+        let Some(chain) = build_chain(Link { history, rules }, others, end_index) else {
             return Ok(None);
         };
         self.verify_chain(&chain).map_err(|error| {
@@ -70,7 +70,7 @@ impl Archive {
             let history = history.id.to_string();
             BackupError::UnverifiedJoin { history, source }
         })?;
-        let state = self.replay_chain(&chain, until, revision_max)?;
+        let state = self.replay_chain(&chain, end_index, revision_max)?;
         Ok(Some(state).filter(|state| state.store.reader().revision() <= revision_max))
     }
 
@@ -86,13 +86,13 @@ impl Archive {
     pub(super) fn replay_chain(
         &self,
         chain: &Chain<'_>,
-        until: u64,
+        end_index: u64,
         revision_max: i64,
     ) -> Result<Replay, BackupError> {
         let (Link { history, rules }, end) = chain[0];
         let mut state = self.open_newest(history, rules, history.bases_up_to(end, i64::MAX))?;
         for (link, end) in chain {
-            let end = until.min(*end);
+            let end = end_index.min(*end);
             state = state.with_rules(link.rules)?;
             self.replay(link.history, &mut state, end, revision_max)?;
             if state.index() < end {
@@ -103,10 +103,14 @@ impl Archive {
     }
 }
 
-/// Extends `target` with histories from `others` until the chain has a base both before and after entry `until`. If
+/// Extends `target` with histories from `others` until the chain has a base both before and after entry `end_index`. If
 /// several histories fit, the first one in `others` is chosen as a predecessor, and the last one as a successor. The
 /// last history in the chain is replayed only up to its first base.
-fn build_chain<'a>(target: Link<'a>, mut others: Vec<Link<'a>>, until: u64) -> Option<Chain<'a>> {
+fn build_chain<'a>(
+    target: Link<'a>,
+    mut others: Vec<Link<'a>>,
+    end_index: u64,
+) -> Option<Chain<'a>> {
     let replay_end = |link: Link<'_>| {
         link.history
             .first_base_index()
@@ -146,7 +150,7 @@ fn build_chain<'a>(target: Link<'a>, mut others: Vec<Link<'a>>, until: u64) -> O
         let position = others.iter().rposition(|Link { history: other, .. }| {
             let extends_chain = other
                 .first_base_index()
-                .map_or(other.end().index > end, |base| base >= until);
+                .map_or(other.end().index > end, |base| base >= end_index);
             extends_chain
                 && other
                     .start_index()
@@ -168,7 +172,7 @@ mod tests {
 
     /// Builds the chain for the first history, and returns the position of each history in it with the index up to
     /// which it is replayed.
-    fn chain_positions(shapes: &[Shape], until: u64) -> Option<Vec<(u64, u64)>> {
+    fn chain_positions(shapes: &[Shape], end_index: u64) -> Option<Vec<(u64, u64)>> {
         let revision = 1;
         let time_ms = 1;
         let histories = Vec::from_iter(shapes.iter().zip(0..).map(|((base, entries), id)| {
@@ -195,9 +199,9 @@ mod tests {
             persist_lease_checkpoints: false,
         };
         let mut links = Vec::from_iter(histories.iter().map(|history| Link { history, rules }));
-        let found = build_chain(links.remove(0), links, until)?;
+        let chain = build_chain(links.remove(0), links, end_index)?;
         Some(Vec::from_iter(
-            found.iter().map(|(link, end)| (link.history.id.0, *end)),
+            chain.iter().map(|(link, end)| (link.history.id.0, *end)),
         ))
     }
 

@@ -16,32 +16,32 @@ impl Archive {
         since_ms: u64,
         visit: Visitor<'_>,
     ) -> Result<(), BackupError> {
-        let mut visited = 0;
+        let mut last_visited_index = 0;
         self.retry_if_pruned(|is_stale| {
             if !is_stale {
-                return self.log_after(history, since_ms, &mut visited, visit);
+                return self.log_after(history, since_ms, &mut last_visited_index, visit);
             }
             // `prune` deletes bases first, so segments before the oldest remaining base are about to be deleted.
             let current = self.list(Some(history.id))?.pop();
             match current
                 .as_ref()
-                .map(|listed| (listed, listed.bases.first()))
+                .map(|history| (history, history.bases.first()))
             {
                 Some((current, Some((base, _)))) => {
-                    visited = visited.max(base.index);
-                    self.log_after(current, since_ms, &mut visited, visit)
+                    last_visited_index = last_visited_index.max(base.index);
+                    self.log_after(current, since_ms, &mut last_visited_index, visit)
                 }
                 _ => Ok(()),
             }
         })
     }
 
-    /// Warns about ranges of entries that none of the histories in `all` contains. A gap is reported only if the
+    /// Warns about ranges of entries that none of the histories in `histories` contains. A gap is reported only if the
     /// history that follows it starts at or after `since_ms`. Such gaps occur when a member is killed or receives a
     /// snapshot from the leader.
-    pub fn warn_about_gaps(&self, all: &[History], since_ms: u64) -> Result<(), BackupError> {
+    pub fn warn_about_gaps(&self, histories: &[History], since_ms: u64) -> Result<(), BackupError> {
         let mut spans = Vec::new();
-        for history in all {
+        for history in histories {
             match self.info(history) {
                 Ok(info) => spans.extend(
                     history
@@ -71,16 +71,17 @@ impl Archive {
         Ok(())
     }
 
-    /// Visits the entries after index `visited`, and updates `visited` as it goes.
+    /// Visits the entries after index `last_visited_index`, and updates `last_visited_index` as it goes.
     fn log_after(
         &self,
         history: &History,
         since_ms: u64,
-        visited: &mut u64,
+        last_visited_index: &mut u64,
         visit: Visitor<'_>,
     ) -> Result<(), BackupError> {
         let segments = history.segments.iter();
-        let old = segments.take_while(|(name, _)| name.time_ms < since_ms || name.last <= *visited);
+        let old = segments
+            .take_while(|(name, _)| name.time_ms < since_ms || name.last <= *last_visited_index);
         let (old, new) = history.segments.split_at(old.count());
         if new.is_empty() {
             return Ok(());
@@ -95,7 +96,9 @@ impl Archive {
             &step,
             new.iter().map(|(_, bytes)| bytes).sum(),
         ));
-        let mut last = old.last().map(|(name, _)| name.last.max(*visited));
+        let mut last = old
+            .last()
+            .map(|(name, _)| name.last.max(*last_visited_index));
         for ((name, _), records) in new
             .iter()
             .zip(self.segments(history.id, new.iter().copied()))
@@ -110,8 +113,9 @@ impl Archive {
             }
             for record in records? {
                 let record = record?;
-                let is_wanted = record.time_ms >= since_ms && record.entry.index > *visited;
-                *visited = record.entry.index.max(*visited);
+                let is_wanted =
+                    record.time_ms >= since_ms && record.entry.index > *last_visited_index;
+                *last_visited_index = record.entry.index.max(*last_visited_index);
                 if is_wanted && visit(&record).is_break() {
                     return Ok(());
                 }

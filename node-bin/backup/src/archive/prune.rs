@@ -94,8 +94,8 @@ impl Candidate {
 }
 
 /// Shrinks each removal that would delete a base while a delta of it still exists. The removals are carried out in order.
-fn retain_parents(all: &mut [Candidate], removals: &mut [Removal]) {
-    let mut deltas: Vec<_> = all
+fn retain_parents(candidates: &mut [Candidate], removals: &mut [Removal]) {
+    let mut deltas: Vec<_> = candidates
         .iter()
         .flat_map(|candidate| candidate.history.deltas())
         .collect();
@@ -104,12 +104,12 @@ fn retain_parents(all: &mut [Candidate], removals: &mut [Removal]) {
             let as_parent = Parent::from_base(removal.history, *base);
             deltas.iter().any(|(_, parent)| *parent == as_parent)
         };
-        if let Some(candidate) = all
+        if let Some(candidate) = candidates
             .iter_mut()
             .find(|candidate| candidate.history.id == removal.history)
-            && let Some(needed) = candidate.history.bases.iter().position(is_needed)
+            && let Some(needed_position) = candidate.history.bases.iter().position(is_needed)
         {
-            candidate.anchor = candidate.anchor.min(Some(needed));
+            candidate.anchor = candidate.anchor.min(Some(needed_position));
             *removal = candidate.removal(false);
         }
         deltas.retain(|(delta, _)| removal.objects.iter().all(|(name, _)| name != delta));
@@ -195,8 +195,10 @@ impl Archive {
     }
 
     /// Explains why the final state of history `id` is kept, and whether the operator may delete it.
-    fn warn_about_uncompared(&self, id: HistoryId, all: &[Candidate]) {
-        let mut deltas = all.iter().flat_map(|candidate| candidate.history.deltas());
+    fn warn_about_uncompared(&self, id: HistoryId, candidates: &[Candidate]) {
+        let mut deltas = candidates
+            .iter()
+            .flat_map(|candidate| candidate.history.deltas());
         let reason = match deltas.find(|(_, parent)| parent.history == id) {
             Some((delta, _)) => format!(
                 "backup history {} depends on its base snapshot",
@@ -217,7 +219,7 @@ impl Archive {
     /// histories that cannot be compared, prints a warning and returns the one that was started first.
     fn check_consistency(
         &self,
-        all: &[Candidate],
+        candidates: &[Candidate],
         removals: &[Removal],
     ) -> Result<BTreeSet<HistoryId>, BackupError> {
         let is_pruned = |candidate: &&Candidate| {
@@ -225,12 +227,12 @@ impl Archive {
                 .iter()
                 .any(|removal| removal.history == candidate.history.id)
         };
-        let clusters: BTreeSet<u64> = all
+        let clusters: BTreeSet<u64> = candidates
             .iter()
             .filter(is_pruned)
             .map(|candidate| candidate.info.cluster_id)
             .collect();
-        let affected = all
+        let affected = candidates
             .iter()
             .filter(|candidate| clusters.contains(&candidate.info.cluster_id));
         let affected =
@@ -239,10 +241,10 @@ impl Archive {
         for Comparison {
             earlier,
             later,
-            result: agreement,
+            result,
         } in self.compare_among(affected.collect(), None)?
         {
-            match agreement {
+            match result {
                 ComparisonResult::SameState(_) => {}
                 ComparisonResult::SameKeys(_) => self.warn(&format!(
                     "only the keys of histories {earlier} and {later} were compared, because entries are missing between them"
@@ -257,7 +259,7 @@ impl Archive {
                         "histories {earlier} and {later} could not be compared: {reason}"
                     ));
                     // Order by time, because the indexes start over after a restore.
-                    let pair = (all.iter()).filter(|candidate| [earlier, later].contains(&candidate.history.id));
+                    let pair = (candidates.iter()).filter(|candidate| [earlier, later].contains(&candidate.history.id));
                     let older = pair.min_by_key(|candidate| candidate.info.began_ms);
                     uncompared.extend(older.map(|candidate| candidate.history.id));
                 }

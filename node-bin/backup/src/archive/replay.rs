@@ -95,8 +95,8 @@ impl Archive {
         })?;
         file.read(length, &mut checksum).map_err(to_scratch_error)?;
         file.truncate(length).map_err(to_scratch_error)?;
-        let checked = io::copy(&mut file.checked_reader(checksum), &mut io::sink());
-        checked.map_err(|error| BackupError::corrupt(name, error))?;
+        let checksum_result = io::copy(&mut file.checked_reader(checksum), &mut io::sink());
+        checksum_result.map_err(|error| BackupError::corrupt(name, error))?;
         let state = Replay::open(name, file, rules)?;
         if (state.index(), state.store.reader().revision()) != (base.index, base.revision) {
             return Err(BackupError::corrupt(
@@ -129,23 +129,23 @@ impl Archive {
         BackupError::Scratch { dir, source }
     }
 
-    /// Applies entries up to index `until`, stopping before any that would exceed `revision_max`.
+    /// Applies entries up to index `end_index`, stopping before any that would exceed `revision_max`.
     pub(super) fn replay(
         &self,
         history: &History,
         Replay { store, .. }: &mut Replay,
-        until: u64,
+        end_index: u64,
         revision_max: i64,
     ) -> Result<(), BackupError> {
         let mut reached_index = store.applied().0;
-        let segments = history.segments_between(reached_index, until);
-        let needed = segments
+        let segments = history.segments_between(reached_index, end_index);
+        let needed_segments = segments
             .clone()
             .filter(|(name, _)| name.revision <= revision_max);
-        if reached_index < until {
+        if reached_index < end_index {
             (self.progress)(Progress::Step(
                 "replaying entries",
-                needed.map(|(_, bytes)| bytes).sum(),
+                needed_segments.map(|(_, bytes)| bytes).sum(),
             ));
         }
         let apply_all = || {
@@ -160,7 +160,7 @@ impl Archive {
                     if index <= reached_index {
                         continue;
                     }
-                    if index > until || recorded.revision > revision_max {
+                    if index > end_index || recorded.revision > revision_max {
                         return Ok(());
                     }
                     let replayed = store.step(&record.entry)?;
@@ -172,17 +172,17 @@ impl Archive {
                 }
                 store.publish()?;
             }
-            match reached_index < until {
+            match reached_index < end_index {
                 true => Err(BackupError::Gap(reached_index + 1)),
                 false => Ok(()),
             }
         };
-        let applied = apply_all();
+        let apply_result = apply_all();
         // Suggest exporting an earlier point only if the backup is corrupt.
-        applied.map_err(|error| match error.is_corruption() {
+        apply_result.map_err(|error| match error.is_corruption() {
             true => BackupError::ReplayStopped {
                 history: history.id.to_string(),
-                reached: reached_index,
+                reached_index,
                 source: Box::new(error),
             },
             false => error,

@@ -43,11 +43,12 @@ impl Archive {
     pub fn verify(&self, history: &History) -> Result<VerifiedHistory, BackupError> {
         self.with_current_history(history, |history| {
             // Segments before the first base are not needed for replay, but check them because `log` displays them.
-            let first = history
+            let first_base_index = history
                 .bases
                 .first()
                 .map_or(u64::MAX, |(base, _)| base.index);
-            for records in self.segments(history.id, history.segments_between(0, first)) {
+            for records in self.segments(history.id, history.segments_between(0, first_base_index))
+            {
                 match records {
                     // `prune` is deleting these segments, which can take a long time, so skip the rest of them.
                     Err(error) if error.is_not_found() => break,
@@ -58,11 +59,15 @@ impl Archive {
         })
     }
 
-    /// Verifies one history out of `all`. A history without a base is accepted if it spans at most an hour, or if
+    /// Verifies one history out of `histories`. A history without a base is accepted if it spans at most an hour, or if
     /// another history has a later base.
-    pub fn verify_among(&self, history: &History, all: &[History]) -> Result<Verdict, BackupError> {
+    pub fn verify_among(
+        &self,
+        history: &History,
+        histories: &[History],
+    ) -> Result<Verdict, BackupError> {
         let end_ms = history.end().time_ms;
-        let mut bases = all.iter().flat_map(|other| &other.bases);
+        let mut bases = histories.iter().flat_map(|other| &other.bases);
         let is_overdue = history.bases.is_empty()
             && end_ms.saturating_sub(history.first_time_ms()) > FIRST_BASE_TIMEOUT_MS
             && !bases.any(|(base, _)| base.time_ms >= end_ms);
@@ -81,7 +86,7 @@ impl Archive {
         }
         let rules = self.info(history)?.rules;
         let segments = history.segments.iter();
-        let last = segments.map(|(name, _)| name.last).max().unwrap_or(0);
+        let last_index = segments.map(|(name, _)| name.last).max().unwrap_or(0);
         let mut verified = VerifiedHistory {
             end: history.end(),
             bases: history.bases.len(),
@@ -103,7 +108,7 @@ impl Archive {
             self.replay(
                 history,
                 &mut state,
-                next.unwrap_or(last).min(last),
+                next.unwrap_or(last_index).min(last_index),
                 i64::MAX,
             )?;
             if next == Some(state.index()) {

@@ -81,21 +81,27 @@ fn role_builder(
     };
     if let Some(file) = environment("AWS_WEB_IDENTITY_TOKEN_FILE") {
         let session = environment("AWS_ROLE_SESSION_NAME").unwrap_or_else(|| "etcd-backup".into());
-        const STS: &str = "AWS_ENDPOINT_URL_STS";
-        let sts = required_var(STS).or_else(|missing| sts.ok_or(missing))?;
+        const STS_ENDPOINT_VAR: &str = "AWS_ENDPOINT_URL_STS";
+        let sts = required_var(STS_ENDPOINT_VAR).or_else(|missing| sts.ok_or(missing))?;
         return Ok(builder
             .with_config(Key::WebIdentityTokenFile, file)
             .with_config(Key::RoleArn, required_var("AWS_ROLE_ARN")?)
             .with_config(Key::RoleSessionName, session)
             // The MinIO Operator selects the tenant by the path.
-            .with_config(Key::StsEndpoint, normalize_origin_and_path(STS, &sts)?));
+            .with_config(
+                Key::StsEndpoint,
+                normalize_origin_and_path(STS_ENDPOINT_VAR, &sts)?,
+            ));
     }
-    const RELATIVE: &str = "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI";
-    if let Some(path) = environment(RELATIVE) {
+    const RELATIVE_URI_VAR: &str = "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI";
+    if let Some(path) = environment(RELATIVE_URI_VAR) {
         // The value is appended to a host address, so it must start with `/` or it could change the host.
         return match path.starts_with('/') {
             true => Ok(builder.with_config(Key::ContainerCredentialsRelativeUri, path)),
-            false => Err(BackupError::Variable(RELATIVE, "must begin with a slash")),
+            false => Err(BackupError::Variable(
+                RELATIVE_URI_VAR,
+                "must begin with a slash",
+            )),
         };
     }
     if let Some(url) = environment("AWS_CONTAINER_CREDENTIALS_FULL_URI") {
@@ -107,9 +113,9 @@ fn role_builder(
     if read_bool(environment, "AWS_EC2_METADATA_DISABLED")? != Some(false) {
         return Err(BackupError::NoCredentials);
     }
-    const METADATA: &str = "AWS_EC2_METADATA_SERVICE_ENDPOINT";
-    Ok(match environment(METADATA) {
-        Some(url) => builder.with_metadata_endpoint(normalize_origin(METADATA, &url)?),
+    const METADATA_ENDPOINT_VAR: &str = "AWS_EC2_METADATA_SERVICE_ENDPOINT";
+    Ok(match environment(METADATA_ENDPOINT_VAR) {
+        Some(url) => builder.with_metadata_endpoint(normalize_origin(METADATA_ENDPOINT_VAR, &url)?),
         None => builder,
     })
 }

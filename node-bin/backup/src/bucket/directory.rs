@@ -110,7 +110,7 @@ impl Sink for DirBucket {
                 let dir = self.path(format!("{history}/{subdir}"));
                 match DirBuilder::new().mode(0o700).create(&dir) {
                     Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
-                    created => is_new |= created.is_ok(),
+                    result => is_new |= result.is_ok(),
                 }
                 sync_parent(&dir)?;
             }

@@ -66,16 +66,16 @@ impl Dialer {
             return Ok(self.network.clone());
         }
         let tls_connector = &mut *self.tls_connector.lock();
-        if let Some(loaded) = tls_connector {
-            return Ok(loaded.clone());
+        if let Some(connector) = tls_connector {
+            return Ok(connector.clone());
         }
         let settings = TlsSettings {
             trusted_ca_file: self.trusted_ca_file.clone(),
             ..TlsSettings::default()
         };
         let tls = Tls::load(settings, &SharedRecorder::default())?;
-        let loaded = Arc::new(TlsConnector::over(self.network.clone(), tls));
-        Ok(tls_connector.insert(loaded).clone())
+        let connector = Arc::new(TlsConnector::over(self.network.clone(), tls));
+        Ok(tls_connector.insert(connector).clone())
     }
 
     async fn dial(&self, url: &PeerUrl) -> Result<Connection, HttpError> {
@@ -120,7 +120,7 @@ pub(super) struct Client {
 
 struct IdleConnection {
     url: PeerUrl,
-    since: Instant,
+    idle_since: Instant,
     connection: Connection,
 }
 
@@ -133,7 +133,7 @@ impl Client {
     fn take_idle(&self, url: &PeerUrl) -> Option<Connection> {
         let idle = &mut *self.idle.as_ref()?.lock();
         idle.retain(|idle| {
-            idle.since.elapsed() < POOL_IDLE_TIMEOUT && !idle.connection.is_closed()
+            idle.idle_since.elapsed() < POOL_IDLE_TIMEOUT && !idle.connection.is_closed()
         });
         let position = idle.iter().rposition(|idle| idle.url == *url)?;
         Some(idle.remove(position).connection)
@@ -174,7 +174,7 @@ impl HttpService for Client {
         if let Some(idle) = &self.idle {
             idle.lock().push(IdleConnection {
                 url,
-                since: Instant::now(),
+                idle_since: Instant::now(),
                 connection,
             });
         }

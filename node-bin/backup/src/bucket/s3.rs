@@ -218,12 +218,12 @@ impl Sink for S3 {
 
 impl Bucket for S3 {
     fn list(&self, history: Option<HistoryId>, visit: Visitor<'_>) -> io::Result<()> {
-        let listed = self.list_in(&self.stores.plain, &self.root, history, visit);
+        let list_result = self.list_in(&self.stores.plain, &self.root, history, visit);
         // A virtual-hosted endpoint interprets a path-style listing as an object read, so retry a rejected listing in
         // virtual-hosted style. Other requests need no fallback, because they reach the same objects in either
         // addressing style.
         if let Some((store, root)) = &self.listing_fallback
-            && listed.as_ref().is_err_and(is_rejection)
+            && list_result.as_ref().is_err_and(is_rejection)
         {
             match self.list_in(store, root, history, visit) {
                 Ok(found_any) if found_any || history.is_some() => return Ok(()),
@@ -231,7 +231,7 @@ impl Bucket for S3 {
                 _ => {}
             }
         }
-        listed.map(drop)
+        list_result.map(drop)
     }
 
     fn read(&self, name: Name, range: Range<u64>) -> io::Result<Bytes> {

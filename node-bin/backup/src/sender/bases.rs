@@ -59,7 +59,7 @@ struct DueBase {
 /// The state left by this process's earlier bases, which determines when the next one is due.
 #[derive(Default)]
 struct Schedule {
-    last: Option<LastCopy>,
+    last_copy: Option<LastCopy>,
     /// The number of confirmations that had failed when the last stored base was taken. Those failures may have hidden
     /// a loss of objects, but that base makes up for any such loss.
     resolved_failures: u64,
@@ -97,25 +97,25 @@ impl Sender {
     pub(super) async fn send_bases(&self, start: Option<Image>) {
         let mut schedule = Schedule::default();
         if let Some(image) = start {
-            let due = DueBase {
+            let due_base = DueBase {
                 image,
                 run: self.start.0,
                 is_first: true,
                 is_startup_image: true,
                 failed_confirmations: 0,
             };
-            self.send_base(due, &mut schedule).await;
+            self.send_base(due_base, &mut schedule).await;
         }
-        while let Some(due) = (self
+        while let Some(due_base) = (self
             .draining
             .run_until_cancelled(self.next_due(&mut schedule)))
         .await
         {
             // At shutdown, only a base without which the segments are useless is worth waiting for.
-            if due.is_first {
-                self.send_base(due, &mut schedule).await;
+            if due_base.is_first {
+                self.send_base(due_base, &mut schedule).await;
             } else {
-                let send = self.send_base(due, &mut schedule);
+                let send = self.send_base(due_base, &mut schedule);
                 self.draining.run_until_cancelled(send).await;
             }
         }
@@ -149,12 +149,12 @@ impl Sender {
             let run = self.queue.run();
             let progress = self.coverage.lock().history_for_run(run);
             let is_first = progress.is_none_or(|progress| !progress.has_base);
-            let is_due = schedule.last.is_none_or(|last| {
+            let is_due = schedule.last_copy.is_none_or(|last_copy| {
                 let is_stale = progress.is_some_and(|progress| {
-                    self.is_stale(progress, last, schedule.resolved_failures)
+                    self.is_stale(progress, last_copy, schedule.resolved_failures)
                 });
-                let may_copy = Instant::now() >= last.next_copy_at
-                    || (last.is_discarded && progress.is_some());
+                let may_copy = Instant::now() >= last_copy.next_copy_at
+                    || (last_copy.is_discarded && progress.is_some());
                 (is_first || is_stale) && may_copy
             });
             if !is_due || !self.queue.has_applied() {
@@ -187,9 +187,14 @@ impl Sender {
     }
 
     /// Whether a history that already has a base needs another one.
-    fn is_stale(&self, progress: UploadProgress, last: LastCopy, resolved_failures: u64) -> bool {
-        let has_outgrown = progress.bytes.saturating_sub(last.bytes) > self.reader.size();
-        let is_old = last.time.elapsed() >= self.scaled(MAX_BASE_AGE);
+    fn is_stale(
+        &self,
+        progress: UploadProgress,
+        last_copy: LastCopy,
+        resolved_failures: u64,
+    ) -> bool {
+        let has_outgrown = progress.bytes.saturating_sub(last_copy.bytes) > self.reader.size();
+        let is_old = last_copy.time.elapsed() >= self.scaled(MAX_BASE_AGE);
         let may_have_lost_objects = progress.failed_confirmations > resolved_failures;
         self.coverage.lock().has_caught_up() && (may_have_lost_objects || has_outgrown || is_old)
     }
@@ -204,14 +209,14 @@ impl Sender {
     }
 
     /// Copies an image, and uploads it once the bucket has a history for it.
-    async fn send_base(&self, due: DueBase, schedule: &mut Schedule) {
+    async fn send_base(&self, due_base: DueBase, schedule: &mut Schedule) {
         let DueBase {
             image,
             run,
             is_startup_image,
             failed_confirmations,
             ..
-        } = due;
+        } = due_base;
         let time = Instant::now();
         // Other images are taken only if there is enough free space. The next attempt will report the error.
         if is_startup_image && self.check_free_space().await.is_err() {
@@ -242,7 +247,7 @@ impl Sender {
         } else {
             time + self.scaled(MIN_COPY_INTERVAL)
         };
-        schedule.last = Some(LastCopy {
+        schedule.last_copy = Some(LastCopy {
             time,
             bytes,
             next_copy_at,
@@ -300,7 +305,7 @@ impl Sender {
         }
         let space_check = self.check_free_space().await;
         space_check.map_err(|error| (Reason::Disk, error.to_string()))?;
-        let committed = timeout(COMMIT_TIMEOUT, async {
+        let committed_image = timeout(COMMIT_TIMEOUT, async {
             let mut needs_commit = !is_first;
             loop {
                 if needs_commit {
@@ -312,14 +317,14 @@ impl Sender {
                 }
                 match self.reader.image() {
                     // There must be no gap between the base and the history's first entries.
-                    Ok(image) if image.index() < run.after => {}
+                    Ok(image) if image.index() < run.prev_index => {}
                     Err(ImageError::Empty) => {}
                     image => return image.map_err(|error| error.to_string()),
                 }
                 needs_commit = true;
             }
         });
-        let image = committed.await;
+        let image = committed_image.await;
         let image = image.unwrap_or_else(|_| Err("timed out waiting for a database commit".into()));
         image.map_err(|error| (Reason::Database, error))
     }
@@ -336,7 +341,7 @@ impl Sender {
         let dir = self.options.scratch_dir.clone();
         let abort = self.destination.abort.clone();
         let time_ms = self.now_ms();
-        let copied = self.run_blocking(move || LocalBase::copy(image, time_ms, &dir, abort));
+        let copy_task = self.run_blocking(move || LocalBase::copy(image, time_ms, &dir, abort));
         let report = |error: &io::Error| {
             let reason = match error.kind() {
                 ErrorKind::InvalidData => Reason::Database,
@@ -344,16 +349,16 @@ impl Sender {
             };
             (self.failures).report(reason, &format!("cannot copy the database: {error}"));
         };
-        copied.await.inspect_err(report).ok()
+        copy_task.await.inspect_err(report).ok()
     }
 
     /// Uploads a base. Keeps trying after the history has ended, because a base is a usable backup by itself, but only
-    /// until the next history's first base may be copied at `next_copy`.
+    /// until the next history's first base may be copied at `next_copy_at`.
     async fn upload(
         &self,
         progress: UploadProgress,
         mut base: LocalBase,
-        next_copy: Instant,
+        next_copy_at: Instant,
     ) -> UploadOutcome {
         let mut backoff = UPLOAD_INTERVAL;
         loop {
@@ -361,7 +366,7 @@ impl Sender {
             let destination = self.destination.clone();
             let local = base.clone();
             let info = self.info(progress.started_ms);
-            let uploaded = self.run_blocking(move || {
+            let upload_task = self.run_blocking(move || {
                 destination.confirm(progress.history, &info)?;
                 destination
                     .sink
@@ -371,7 +376,7 @@ impl Sender {
                             .seal(name, &mut local.content(), object)
                     })
             });
-            let Err(error) = uploaded.await else {
+            let Err(error) = upload_task.await else {
                 let BaseName {
                     index, revision, ..
                 } = base.name;
@@ -389,7 +394,7 @@ impl Sender {
             base.name.time_ms += 1;
             let retry_at = Instant::now() + self.scaled(backoff);
             while Instant::now() < retry_at {
-                if self.queue.run() != progress.run && Instant::now() >= next_copy {
+                if self.queue.run() != progress.run && Instant::now() >= next_copy_at {
                     return UploadOutcome::Deferred(base);
                 }
                 let _ = timeout_at(retry_at, self.next_event()).await;
@@ -404,14 +409,14 @@ fn is_corrupt(reader: &Reader) -> bool {
     reader.alarms().iter().any(|alarm| alarm.alarm == corrupt)
 }
 
-fn check_free_space(dir: &Path, needed: u64) -> io::Result<()> {
+fn check_free_space(dir: &Path, required_bytes: u64) -> io::Result<()> {
     let stats = rustix::io::retry_on_intr(|| rustix::fs::statvfs(dir))?;
     let free = stats.f_bavail.saturating_mul(stats.f_frsize);
     // Some file systems do not report their size.
-    if free < needed && stats.f_blocks > 0 {
+    if free < required_bytes && stats.f_blocks > 0 {
         let dir = dir.display();
         let error = format!(
-            "{dir} has {free} bytes free, but needs {needed}, twice the size of the database"
+            "{dir} has {free} bytes free, but needs {required_bytes}, twice the size of the database"
         );
         return Err(io::Error::other(error));
     }

@@ -26,7 +26,7 @@ const PREFIX_BYTES_MAX: usize = 10;
 pub(super) struct Run {
     number: u64,
     /// The index preceding the run's first entry.
-    pub after: u64,
+    pub prev_index: u64,
 }
 
 pub(super) enum Next {
@@ -62,7 +62,7 @@ struct State {
 
 impl Queue {
     pub(super) fn new(
-        after: u64,
+        prev_index: u64,
         clock: fn() -> SystemTime,
         bytes: Gauge,
         failures: Arc<Failures>,
@@ -75,7 +75,7 @@ impl Queue {
             bytes,
             failures,
         };
-        queue.skip_to(after);
+        queue.skip_to(prev_index);
         queue
     }
 
@@ -131,10 +131,10 @@ impl Queue {
         }
     }
 
-    fn start_run(&self, state: &mut State, after: u64) {
+    fn start_run(&self, state: &mut State, prev_index: u64) {
         let number = state.run.number + 1;
-        state.run = Run { number, after };
-        state.last_index = after;
+        state.run = Run { number, prev_index };
+        state.last_index = prev_index;
         state.bytes = 0;
         state.segments.clear();
         self.bytes.set(0.0);

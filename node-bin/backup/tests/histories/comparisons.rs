@@ -49,18 +49,18 @@ fn assert_mismatch(bucket: &TestBucket, entry: u64) {
         .into_iter()
         .filter(|history| !history.bases.is_empty());
     for only_history in with_base.map(|history| Some(history.id)).chain([None]) {
-        let found = archive.compare_histories(only_history).unwrap();
-        assert_eq!(found.len(), 1, "{found:?}");
+        let comparisons = archive.compare_histories(only_history).unwrap();
+        assert_eq!(comparisons.len(), 1, "{comparisons:?}");
         assert!(
-            matches!(found[0].result, ComparisonResult::Mismatch(BackupError::Mismatch { index, .. }) if index == entry),
-            "{found:?}"
+            matches!(comparisons[0].result, ComparisonResult::Mismatch(BackupError::Mismatch { index, .. }) if index == entry),
+            "{comparisons:?}"
         );
     }
 }
 
 fn assert_prune_stops(bucket: &TestBucket) {
-    let planned = bucket.archive().plan_removals(FUTURE_CUTOFF);
-    assert!(matches!(planned, Err(BackupError::Mismatch { .. })));
+    let plan_result = bucket.archive().plan_removals(FUTURE_CUTOFF);
+    assert!(matches!(plan_result, Err(BackupError::Mismatch { .. })));
 }
 
 /// Asserts that `prune` would delete an entire history, and returns its warnings.
@@ -107,13 +107,13 @@ async fn segments_without_a_base_connect_two_histories() {
         let bucket = TestBucket::new(false);
         let mut member = restarted_with(&bucket, value).await;
         member.start(&bucket);
-        // The compaction rules out a comparison without these entries.
+        // Because of the compaction, the two histories cannot be compared without these entries.
         compact(&mut member);
         member.wait_until_covered().await;
         member.stop().await;
-        let bridge = bucket.newest_history();
-        for (base, _) in &bridge.bases {
-            fs::remove_file(bucket.path(Name::Base(bridge.id, *base))).unwrap();
+        let middle_history = bucket.newest_history();
+        for (base, _) in &middle_history.bases {
+            fs::remove_file(bucket.path(Name::Base(middle_history.id, *base))).unwrap();
         }
         member.send_history(&bucket, 1).await;
         if value == "1000" {
@@ -202,7 +202,9 @@ async fn prune_retains_only_the_final_state_of_an_uncompared_history() {
 
 #[tokio::test]
 async fn overlapping_histories_of_two_members_are_compared_at_both_ends() {
-    for (first, last, differs_at) in [("a", "b", None), ("x", "b", Some(3)), ("a", "x", Some(5))] {
+    for (first, last, mismatch_index) in
+        [("a", "b", None), ("x", "b", Some(3)), ("a", "x", Some(5))]
+    {
         let bucket = TestBucket::new(false);
         for (id, first, last) in [(1, "a", "b"), (2, first, last)] {
             let mut member = member_with(id, first);
@@ -213,7 +215,7 @@ async fn overlapping_histories_of_two_members_are_compared_at_both_ends() {
             member.wait_until_covered().await;
             member.stop().await;
         }
-        match differs_at {
+        match mismatch_index {
             Some(entry) => assert_mismatch(&bucket, entry),
             None => assert!(
                 matches!(&comparison_results(&bucket)[..], [ComparisonResult::SameState(indexes)] if *indexes == [3, 5])
@@ -259,17 +261,17 @@ async fn a_corrupt_history_does_not_hide_a_mismatch_between_two_others() {
         .await
         .send_history(&bucket, 1)
         .await;
-    let found = comparison_results(&bucket);
+    let results = comparison_results(&bucket);
     assert!(
         matches!(
-            found[..],
+            results[..],
             [
                 ComparisonResult::Unknown(_),
                 ComparisonResult::Unknown(_),
                 ComparisonResult::Mismatch(_)
             ]
         ),
-        "{found:?}"
+        "{results:?}"
     );
 }
 
@@ -285,12 +287,12 @@ async fn a_good_base_is_retained_if_the_next_history_inherits_corruption() {
     member.force_next_base(&bucket).await;
     member.stop().await;
     member.send_history(&bucket, 1).await;
-    let planned = bucket.archive().plan_removals(FUTURE_CUTOFF);
-    assert!(matches!(planned, Err(BackupError::BaseMismatch { .. })));
+    let plan_result = bucket.archive().plan_removals(FUTURE_CUTOFF);
+    assert!(matches!(plan_result, Err(BackupError::BaseMismatch { .. })));
 }
 
 #[tokio::test]
-async fn a_healthy_member_never_contradicts_itself() {
+async fn histories_of_a_healthy_member_never_mismatch() {
     let mut state_matches = 0;
     let mut key_matches = 0;
     for seed in 0..4 {
@@ -303,8 +305,8 @@ async fn a_healthy_member_never_contradicts_itself() {
             member.wait_until_covered().await;
             member.stop().await;
             // A kill loses the last entries.
-            let lost = random.random_range(0..3) * 4;
-            (0..lost).for_each(|_| apply_random_entry(&mut member, &mut random));
+            let lost_entries = random.random_range(0..3) * 4;
+            (0..lost_entries).for_each(|_| apply_random_entry(&mut member, &mut random));
         }
         for result in comparison_results(&bucket) {
             match result {

@@ -168,12 +168,12 @@ fn only_the_canonical_object_name_parses() {
     let base = "00000000000000ab/base/00000000000000000002-00000000000000000001-5";
     let delta = format!("{base}.00000000000000cd-00000000000000000001-4.delta");
     assert_eq!(Name::parse(&delta).unwrap().to_string(), delta);
-    for wrong in [
+    for invalid_name in [
         format!("{base}."),
         format!("{base}.delta"),
         format!("{delta}.part"),
     ] {
-        assert_eq!(Name::parse(&wrong), None, "{wrong}");
+        assert_eq!(Name::parse(&invalid_name), None, "{invalid_name}");
     }
     let changes = [
         ("ab/", "AB/"),
@@ -183,8 +183,12 @@ fn only_the_canonical_object_name_parses() {
         ("02-", "00-"),
         ("log", "base"),
     ];
-    for (right, wrong) in changes {
-        assert_eq!(Name::parse(&segment.replace(right, wrong)), None, "{wrong}");
+    for (original, replacement) in changes {
+        assert_eq!(
+            Name::parse(&segment.replace(original, replacement)),
+            None,
+            "{replacement}"
+        );
     }
 }
 

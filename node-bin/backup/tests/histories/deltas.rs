@@ -22,11 +22,11 @@ const PARENT_POSITION: usize = 1;
 fn fixture() -> (TempDir, Archive, Vec<History>) {
     let dir = tempfile::tempdir().unwrap();
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/0.1.2/.");
-    let copied = Command::new("cp")
+    let copy_status = Command::new("cp")
         .arg("-R")
         .args([&*source, dir.path()])
         .status();
-    assert!(copied.unwrap().success());
+    assert!(copy_status.unwrap().success());
     let archive = open_archive(dir.path(), &dir.path().join("test-key.txt"));
     let histories = archive.histories().unwrap();
     (dir, archive, histories)

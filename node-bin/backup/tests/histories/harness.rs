@@ -106,10 +106,10 @@ pub(crate) fn open_archive(bucket_dir: &Path, key: &Path) -> Archive {
 /// Collects the warnings that `archive` reports from now on.
 pub(crate) fn collect_warnings(archive: &mut Archive) -> Rc<RefCell<String>> {
     let warnings = Rc::<RefCell<String>>::default();
-    let collected = warnings.clone();
+    let shared_warnings = warnings.clone();
     archive.progress = Box::new(move |progress| {
         if let Progress::Warning(text) = progress {
-            collected.borrow_mut().push_str(text);
+            shared_warnings.borrow_mut().push_str(text);
         }
     });
     warnings
@@ -132,12 +132,12 @@ fn exported_store(
 ) -> Result<Store, BackupError> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("db");
-    let exported = archive.export(history, target, &path);
+    let export_result = archive.export(history, target, &path);
     assert_eq!(
         fs::read_dir(&dir).unwrap().count(),
-        usize::from(exported.is_ok())
+        usize::from(export_result.is_ok())
     );
-    let index = exported?.index;
+    let index = export_result?.index;
     let mut file = fs::read(&path).unwrap();
     file.truncate(file.len() - 32);
     let store = open_store(MemoryDisk::new(file), StoreConfig::new("exported"));
@@ -155,8 +155,8 @@ fn open_store(disk: MemoryDisk, config: StoreConfig) -> Store {
 
 /// Describes the store's visible contents as text. This shares no code with the comparison in `verify`.
 fn describe_state(reader: &Reader) -> String {
-    let all = request::all_keys();
-    let keys = reader.range(&all).unwrap().kvs;
+    let all_keys = request::all_keys();
+    let keys = reader.range(&all_keys).unwrap().kvs;
     let auth = reader.auth();
     let leases = reader.leases();
     let mut leases: Vec<_> = leases
@@ -185,11 +185,11 @@ fn describe_state(reader: &Reader) -> String {
         .map(|kv| (&kv.key, &kv.value, kv.mod_revision, kv.lease))
         .collect();
     let (hash, revision) = reader.hash_kv(0).unwrap();
-    let compacted = hash.compact_revision;
+    let compact_revision = hash.compact_revision;
     let is_auth_enabled = auth.enabled();
     let hash = hash.hash;
     format!(
-        "{revision} {compacted} {hash} {keys:?} {leases:?} {is_auth_enabled} {users:?} {roles:?} {members:?} {alarms:?}"
+        "{revision} {compact_revision} {hash} {keys:?} {leases:?} {is_auth_enabled} {users:?} {roles:?} {members:?} {alarms:?}"
     )
 }
 
@@ -204,7 +204,7 @@ pub(crate) struct Member {
     pub states: Vec<(u64, String)>,
     /// The factor by which the sender's intervals are shortened.
     pub speedup: u32,
-    applied: Arc<AtomicU64>,
+    applied_index: Arc<AtomicU64>,
     running_sender: Option<RunningSender>,
 }
 
@@ -240,7 +240,7 @@ impl Member {
             store_metrics,
             states: Vec::new(),
             speedup: 2000,
-            applied: Arc::default(),
+            applied_index: Arc::default(),
             running_sender: None,
         }
     }
@@ -283,8 +283,9 @@ impl Member {
         let sender = Sender::new(destination, &self.store, options);
         let queue = sender.queue();
         let stop = CancellationToken::new();
-        let applied = self.applied.clone();
-        let read_index = move || std::future::ready(Ok::<_, Infallible>(applied.load(SeqCst)));
+        let applied_index = self.applied_index.clone();
+        let read_index =
+            move || std::future::ready(Ok::<_, Infallible>(applied_index.load(SeqCst)));
         let task = tokio::spawn(sender.run(read_index, stop.clone()));
         self.running_sender = Some(RunningSender {
             queue,
@@ -372,8 +373,8 @@ impl Member {
         self.apply_and_log(kind, data.clone(), data);
     }
 
-    /// Applies `data`, but passes `logged` to the sender, as a corrupt member would.
-    pub(crate) fn apply_and_log(&mut self, kind: EntryType, data: Bytes, logged: Bytes) {
+    /// Applies `data`, but passes `logged_data` to the sender, as a corrupt member would.
+    pub(crate) fn apply_and_log(&mut self, kind: EntryType, data: Bytes, logged_data: Bytes) {
         let index = self.store.applied().0 + 1;
         let entry_type = kind as i32;
         let term = 1;
@@ -389,11 +390,11 @@ impl Member {
                 entry_type,
                 term,
                 index,
-                data: logged,
+                data: logged_data,
             };
             running_sender.queue.push(&entry, self.store.outcome());
         }
-        self.applied.store(index, SeqCst);
+        self.applied_index.store(index, SeqCst);
         self.states
             .push((index, describe_state(&self.store.reader())));
     }

@@ -49,7 +49,7 @@ async fn every_state_since_the_cutoff_is_retained() {
     member.put("at the cutoff");
     member.wait_until_covered().await;
     let cutoff = NOW_MS.get();
-    let first = member.current_state().0;
+    let first_index = member.current_state().0;
     member.put("new");
     member.force_next_base(&bucket).await;
     member.stop().await;
@@ -61,7 +61,7 @@ async fn every_state_since_the_cutoff_is_retained() {
     assert!(prune(&bucket, cutoff).is_empty());
     let archive = bucket.archive();
     let history = bucket.newest_history();
-    for index in first..=member.current_state().0 {
+    for index in first_index..=member.current_state().0 {
         assert_eq!(
             export(&archive, &history, Target::Before(index + 1)).unwrap(),
             member.state_after(index)
@@ -135,8 +135,8 @@ async fn a_corrupt_base_or_segment_stops_prune_before_any_deletion() {
 #[tokio::test]
 async fn an_emptied_cluster_does_not_replace_its_old_history() {
     let bucket = TestBucket::new(false);
-    let mut old = Member::new(1, RULES, 0);
-    old.send_history(&bucket, 5).await;
+    let mut old_member = Member::new(1, RULES, 0);
+    old_member.send_history(&bucket, 5).await;
     Member::new(1, RULES, 0).send_history(&bucket, 2).await;
     assert!(
         prune(&bucket, FUTURE_CUTOFF)
@@ -145,7 +145,7 @@ async fn an_emptied_cluster_does_not_replace_its_old_history() {
     );
     assert_eq!(
         export(&bucket.archive(), &bucket.newest_history(), Target::End).unwrap(),
-        old.current_state()
+        old_member.current_state()
     );
 }
 

@@ -131,13 +131,13 @@ pub(crate) fn apply_random_entry(member: &mut Member, rng: &mut SmallRng) {
 
 #[tokio::test]
 async fn exports_equal_the_recorded_states_under_any_settings() {
-    let unusual = ApplyRules {
+    let unusual_rules = ApplyRules {
         max_learners: 3,
         min_lease_ttl_s: 6,
         persist_lease_checkpoints: true,
     };
     // With a quota of one byte, the member executes each put but responds "no space".
-    for (seed, rules, quota) in [(1, RULES, 0), (2, unusual, 1)] {
+    for (seed, rules, quota) in [(1, RULES, 0), (2, unusual_rules, 1)] {
         let bucket = TestBucket::new(seed == 1);
         let mut rng = SmallRng::seed_from_u64(seed);
         let mut member = Member::new(1, rules, quota);
@@ -154,11 +154,11 @@ async fn exports_equal_the_recorded_states_under_any_settings() {
         member.stop().await;
         let archive = bucket.archive();
         let history = bucket.newest_history();
-        let last = member.current_state().0;
+        let last_index = member.current_state().0;
         let export = |target| export(&archive, &history, target);
         assert_eq!(export(Target::End).unwrap(), member.current_state());
         for _ in 0..45 {
-            let index = rng.random_range(2..=last);
+            let index = rng.random_range(2..=last_index);
             assert_eq!(
                 export(Target::Before(index + 1)).unwrap(),
                 member.state_after(index),
@@ -181,7 +181,7 @@ async fn exports_equal_the_recorded_states_under_any_settings() {
         for out_of_range in [
             Target::Before(0),
             Target::Before(2),
-            Target::Before(last + 2),
+            Target::Before(last_index + 2),
             Target::Revision(0),
             Target::Revision(9999),
         ] {
@@ -231,9 +231,9 @@ async fn verify_finds_a_member_whose_data_differs_from_its_log() {
     member.apply_and_log(EntryType::Normal, put("damaged"), put("written"));
     member.force_next_base(&bucket).await;
     member.stop().await;
-    let verified = bucket.archive().verify(&bucket.newest_history());
+    let verify_result = bucket.archive().verify(&bucket.newest_history());
     assert!(matches!(
-        verified,
+        verify_result,
         Err(BackupError::BaseMismatch { part: "keys", .. })
     ));
 }

@@ -11,8 +11,11 @@ use crate::harness::{Member, NOW_MS, RULES, TestBucket, export, until};
 
 /// Returns all histories, oldest first.
 fn histories<const N: usize>(bucket: &TestBucket) -> [History; N] {
-    let all = bucket.archive().histories().unwrap();
-    all.try_into().ok().expect("one history for each start")
+    let histories = bucket.archive().histories().unwrap();
+    histories
+        .try_into()
+        .ok()
+        .expect("one history for each start")
 }
 
 /// Removes the first `count` bases. This simulates a shutdown before the upload, or a history that has only a later
@@ -128,7 +131,7 @@ async fn histories_without_an_early_base_are_joined_with_adjacent_histories() {
 
 #[tokio::test]
 async fn histories_are_not_joined_across_a_gap_a_different_member_or_different_data() {
-    for (id, value, missed) in [(1, "same", 1), (2, "same", 0), (1, "other", 0)] {
+    for (id, value, missed_entries) in [(1, "same", 1), (2, "same", 0), (1, "other", 0)] {
         let bucket = TestBucket::new(false);
         let mut members = [(1, "same"), (id, value)].map(|(id, value)| {
             let mut member = Member::new(id, RULES, 0);
@@ -138,7 +141,7 @@ async fn histories_are_not_joined_across_a_gap_a_different_member_or_different_d
         });
         members[0].send_history(&bucket, 0).await;
         let member = &mut members[1];
-        (0..missed).for_each(|_| member.apply(EntryType::Normal, Default::default()));
+        (0..missed_entries).for_each(|_| member.apply(EntryType::Normal, Default::default()));
         member.start(&bucket);
         member.put("logged");
         let logged_index = member.current_state().0;
@@ -147,15 +150,15 @@ async fn histories_are_not_joined_across_a_gap_a_different_member_or_different_d
         remove_bases(&bucket, &bucket.newest_history(), 1);
         let mut archive = bucket.archive();
         let gaps = Rc::new(Cell::new(0));
-        let all = archive.histories().unwrap();
+        let histories = archive.histories().unwrap();
         let gap_counter = gaps.clone();
         archive.progress = Box::new(move |progress| {
             let is_gap =
                 matches!(progress, Progress::Warning(text) if text.starts_with("entries 4 to 4 "));
             gap_counter.set(gap_counter.get() + usize::from(is_gap));
         });
-        archive.warn_about_gaps(&all, 0).unwrap();
-        assert_eq!(gaps.get(), missed);
+        archive.warn_about_gaps(&histories, 0).unwrap();
+        assert_eq!(gaps.get(), missed_entries);
         let result = export(
             &archive,
             &bucket.newest_history(),
@@ -170,7 +173,7 @@ async fn histories_are_not_joined_across_a_gap_a_different_member_or_different_d
 }
 
 #[tokio::test]
-async fn the_state_at_a_time_has_only_entries_from_before_it() {
+async fn an_export_by_time_includes_only_earlier_entries() {
     let bucket = TestBucket::new(false);
     let mut member = Member::new(1, RULES, 0);
     // The time and the index of each entry. Two share a segment.
@@ -188,10 +191,10 @@ async fn the_state_at_a_time_has_only_entries_from_before_it() {
         }
         member.stop().await;
     }
-    let both = histories::<2>(&bucket);
+    let two_histories = histories::<2>(&bucket);
     let archive = bucket.archive();
     let export_at = |history, time_ms| export(&archive, history, Target::At(time_ms));
-    for (history, entries) in both.iter().zip(entries.chunks(4)) {
+    for (history, entries) in two_histories.iter().zip(entries.chunks(4)) {
         for &(time_ms, index) in entries {
             assert_eq!(
                 export_at(history, time_ms).unwrap(),
@@ -203,15 +206,17 @@ async fn the_state_at_a_time_has_only_entries_from_before_it() {
             );
         }
     }
-    let early = export_at(&both[1], entries[3].0);
-    assert!(matches!(early, Err(BackupError::TooEarly(_))));
-    let late = export_at(&both[0], entries[5].0).unwrap_err().to_string();
+    let early_result = export_at(&two_histories[1], entries[3].0);
+    assert!(matches!(early_result, Err(BackupError::TooEarly(_))));
+    let late_error = export_at(&two_histories[0], entries[5].0)
+        .unwrap_err()
+        .to_string();
     assert!(
-        late.ends_with(&format!("use history {}", both[1].id)),
-        "{late}"
+        late_error.ends_with(&format!("use history {}", two_histories[1].id)),
+        "{late_error}"
     );
     // The entries of a missing segment may have been applied before the target time.
-    let first = Name::Segment(both[0].id, both[0].segments[0].0);
+    let first = Name::Segment(two_histories[0].id, two_histories[0].segments[0].0);
     fs::remove_file(bucket.path(first)).unwrap();
     let [history, _] = histories(&bucket);
     assert!(matches!(
@@ -249,8 +254,8 @@ async fn a_missing_base_is_tolerated_in_a_recent_history_or_if_a_later_base_exis
     let mut member = Member::new(1, RULES, 0);
     let is_tolerated = || {
         let archive = bucket.archive();
-        let all = bucket.archive().histories().unwrap();
-        match archive.verify_among(&all[0], &all) {
+        let histories = bucket.archive().histories().unwrap();
+        match archive.verify_among(&histories[0], &histories) {
             Ok(Verdict::WithoutBase) => true,
             Err(BackupError::NoBase(_)) => false,
             _ => panic!("it has no base"),

@@ -288,7 +288,7 @@ async fn a_bucket_named_in_the_hostname_is_read_with_the_settings_that_wrote_it(
         );
         assert!(
             service
-                .dialled
+                .dialed_addresses
                 .lock()
                 .iter()
                 .all(|address| address == "backups.s3.test:80")
@@ -308,7 +308,7 @@ async fn a_missing_credentials_file_is_reported_until_it_appears() {
         &[("AWS_SHARED_CREDENTIALS_FILE", &file)],
     );
     until("reported", || member.failures("denied") > 0.0).await;
-    assert!(service.dialled.lock().is_empty());
+    assert!(service.dialed_addresses.lock().is_empty());
     std::fs::write(
         &file,
         "[default]\naws_access_key_id=a\naws_secret_access_key=b\n",

@@ -15,7 +15,7 @@ fn export_latest(bucket: &TestBucket) -> (u64, String) {
 }
 
 #[tokio::test]
-async fn nothing_is_covered_without_a_base_and_a_corrupt_member_makes_none() {
+async fn a_corrupt_member_uploads_no_base_and_reports_no_coverage() {
     let bucket = TestBucket::new(false);
     let mut member = Member::new(1, RULES, 0);
     let alarm = |action: AlarmAction| {

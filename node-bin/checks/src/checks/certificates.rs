@@ -18,15 +18,15 @@ const YEAR: f64 = 365.0 * 86_400.0;
 
 /// Checks the validity period at the time `now`. Returns `None` if the certificate is valid and does not expire soon.
 /// Otherwise returns the level, a text such as "expires in 3 days", and `[seconds left, warning threshold]`.
-fn check_validity(lifetime: Validity, now: f64) -> Option<(Level, String, [f64; 2])> {
-    let remaining = lifetime.end - now;
-    let validity = lifetime.end - lifetime.begin;
-    let limit = (validity * limits::CERTIFICATE_FRACTION).min(YEAR);
-    let urgent_limit = (validity * limits::CERTIFICATE_FRACTION_PROBLEM).min(limits::CERTIFICATE);
+fn check_validity(validity: Validity, now: f64) -> Option<(Level, String, [f64; 2])> {
+    let remaining = validity.end - now;
+    let duration = validity.end - validity.begin;
+    let limit = (duration * limits::CERTIFICATE_FRACTION).min(YEAR);
+    let urgent_limit = (duration * limits::CERTIFICATE_FRACTION_PROBLEM).min(limits::CERTIFICATE);
     let (is_problem, state) = match remaining {
-        _ if now < lifetime.begin => (
+        _ if now < validity.begin => (
             true,
-            format!("is not valid for another {}", time(lifetime.begin - now)),
+            format!("is not valid for another {}", time(validity.begin - now)),
         ),
         ..0.0 => (true, format!("expired {} ago", time(-remaining))),
         _ if remaining < limit => (
@@ -64,9 +64,9 @@ fn explain(flag: &str, member: &Member) -> (&'static str, String) {
     (effect, step)
 }
 
-pub(super) fn certificate(cluster: &Cluster, notes: &mut Collector) {
-    let context = notes.context;
-    notes.for_each_member(cluster, |notes, member| {
+pub(super) fn certificate_expiry(cluster: &Cluster, collector: &mut Collector) {
+    let context = collector.context;
+    collector.for_each_member(cluster, |collector, member| {
         let details = context.details(member);
         let mut certificates = details.now.certificates.clone();
         certificates.extend(details.presented_certificates.clone());
@@ -80,8 +80,8 @@ pub(super) fn certificate(cluster: &Cluster, notes: &mut Collector) {
                 .entry("cert-file".into())
                 .or_insert(Validity { begin, end });
         }
-        for (flag, lifetime) in &certificates {
-            let Some((level, state, [remaining, limit])) = check_validity(*lifetime, context.at)
+        for (flag, validity) in &certificates {
+            let Some((level, state, [remaining, limit])) = check_validity(*validity, context.at)
             else {
                 continue;
             };
@@ -92,7 +92,7 @@ pub(super) fn certificate(cluster: &Cluster, notes: &mut Collector) {
                 _ => "a certificate",
             };
             let (effect, step) = explain(flag, member);
-            notes
+            collector
                 .add_member_finding(level, member, &format!("has {description} that {state}"))
                 .explain(format!(
                     "This is the certificate in `--{flag}` or one of its issuers. {effect}"
@@ -104,9 +104,9 @@ pub(super) fn certificate(cluster: &Cluster, notes: &mut Collector) {
         // certificates it can.
         member.certificate_left.map(drop)
     });
-    for (option, lifetime) in &context.certificates {
-        if let Some((level, state, [remaining, limit])) = check_validity(*lifetime, context.at) {
-            notes
+    for (option, validity) in &context.certificates {
+        if let Some((level, state, [remaining, limit])) = check_validity(*validity, context.at) {
+            collector
                 .add_finding(level, format!("the certificate given by `--{option}` {state}"))
                 .explain("This command uses the certificate. Other clients that use the same file, or a certificate \
                  of the same age, are affected too.")

@@ -30,9 +30,9 @@ pub(super) fn add_replacement_steps(finding: &mut Finding, context: &Context, me
         .add_step("Add it back with `etcdctl member add`, and start it with the environment variables that the command prints.");
 }
 
-pub(super) fn healing(cluster: &Cluster, notes: &mut Collector) {
+pub(super) fn self_healing(cluster: &Cluster, collector: &mut Collector) {
     for member in cluster.started() {
-        let now = &notes.context.details(member).now;
+        let now = &collector.context.details(member).now;
         let uptime = member.value(|now| now.uptime());
         // With a members file, every new member is a learner first, which the `members-file` check reports.
         if let Some(step) = now
@@ -40,14 +40,14 @@ pub(super) fn healing(cluster: &Cluster, notes: &mut Collector) {
             .as_ref()
             .filter(|_| now.list_differs.is_none())
         {
-            notes
+            collector
                 .add_member_finding(Warning, member, "is self-healing")
                 .explain(format!("Its data was lost or corrupted. It is at step `{step}` and will become a voting \
                  member again automatically."))
                 .add_step("Wait, and do not restart any member in the meantime. If this takes several minutes, check its \
                  `/readyz` endpoint and its log for the reason.");
         } else if let Some(uptime) = uptime.filter(|_| now.heals > 0.0) {
-            notes
+            collector
                 .add_member_finding(Hint, member, "has healed itself")
                 .explain(format!("Its data was lost or corrupted within the last {}, and has been replaced with a \
                  copy from the other members.", time(uptime)))
@@ -56,18 +56,18 @@ pub(super) fn healing(cluster: &Cluster, notes: &mut Collector) {
     }
 }
 
-pub(super) fn prefix(cluster: &Cluster, notes: &mut Collector) {
+pub(super) fn prefix_quota(cluster: &Cluster, collector: &mut Collector) {
     let mut reported = Vec::new();
-    notes.for_each_member(cluster, |notes, member| {
+    collector.for_each_member(cluster, |collector, member| {
         member.value(|now| now.kind)?;
-        let details = notes.context.details(member);
+        let details = collector.context.details(member);
         for (name, prefix) in &details.now.prefixes {
             let before = details.before.prefixes.get(name);
             let has_rejected = before.is_some_and(|before| prefix.refusals > before.refusals);
             let limit = prefix.limit.unwrap_or(f64::INFINITY);
             let (level, state) = match prefix.bytes / limit {
-                share if share >= 1.0 || has_rejected => (Problem, "is full"),
-                share if share > limits::QUOTA => (Warning, "is nearly full"),
+                fraction if fraction >= 1.0 || has_rejected => (Problem, "is full"),
+                fraction if fraction > limits::QUOTA => (Warning, "is nearly full"),
                 _ => continue,
             };
             // Members usually have the same flags, so report each prefix only once.
@@ -76,7 +76,7 @@ pub(super) fn prefix(cluster: &Cluster, notes: &mut Collector) {
             }
             reported.push((name, level));
             let limit_text = prefix.limit.map(|limit| format!(" of {}", size(limit)));
-            notes
+            collector
                 .add_finding(level, format!("the prefix {name} {state}"))
                 .explain(format!(
                     "It uses {}{}. At the limit, {} rejects new keys under this prefix with `database space exceeded`.",

@@ -38,11 +38,16 @@ fn median_of_others(
     values.get(values.len() / 2).copied()
 }
 
-pub(super) fn slow_wal_disk(cluster: &Cluster, notes: &mut Collector) {
-    notes.for_each_member(cluster, |notes, member| {
-        let Some(Tail { slow, count, above }) = member.tail(|reading| Some(&reading.fsync)) else {
+pub(super) fn slow_wal_disk(cluster: &Cluster, collector: &mut Collector) {
+    collector.for_each_member(cluster, |collector, member| {
+        let Some(Tail {
+            slow_count: slow,
+            count,
+            latency: above,
+        }) = member.tail(|reading| Some(&reading.fsync))
+        else {
             let past_tail = member.value(|now| now.fsync.tail());
-            notes.add_historical_hint(
+            collector.add_historical_hint(
                 member,
                 "had a slow disk",
                 "WAL fsyncs",
@@ -58,13 +63,13 @@ pub(super) fn slow_wal_disk(cluster: &Cluster, notes: &mut Collector) {
             "{slow} of {count} WAL fsyncs took more than {}.",
             time(above)
         );
-        if let Some((value, others)) =
+        if let Some((value, peer_median)) =
             mean_fsync(member).zip(median_of_others(cluster, member, mean_fsync))
         {
             explanation += &format!(
                 " The mean is {}, compared with {} on the other members.",
                 time(value),
-                time(others)
+                time(peer_median)
             );
         }
         if let Some(latency) =
@@ -72,7 +77,7 @@ pub(super) fn slow_wal_disk(cluster: &Cluster, notes: &mut Collector) {
         {
             explanation += &format!(" The network is fine ({}).", time(latency));
         }
-        let finding = notes
+        let finding = collector
             .add_member_finding(
                 Level::problem_if(above >= limits::HEARTBEAT),
                 member,
@@ -91,26 +96,26 @@ pub(super) fn slow_wal_disk(cluster: &Cluster, notes: &mut Collector) {
     });
 }
 
-pub(super) fn slow_backend_disk(cluster: &Cluster, notes: &mut Collector) {
-    notes.for_each_member(cluster, |notes, member| {
+pub(super) fn slow_backend_disk(cluster: &Cluster, collector: &mut Collector) {
+    collector.for_each_member(cluster, |collector, member| {
         let (explanation, metric, value, limit) = match member.value(|now| now.kind)? {
             Kind::Ours => {
-                let share = member.window()?.rate(|reading| reading.store_wait)?;
+                let blocked_fraction = member.window()?.rate(|reading| reading.store_wait)?;
                 let explanation = format!(
                     "Writes are blocked on database commits {} of the time.",
-                    percent(share)
+                    percent(blocked_fraction)
                 );
                 (
                     explanation,
                     "kvstore_backlog_wait_seconds",
-                    share,
+                    blocked_fraction,
                     limits::STORE_WAIT_SHARE,
                 )
             }
             Kind::Go => {
-                let Some(Tail { slow, count, above }) = member.tail(|reading| Some(&reading.commit)) else {
+                let Some(Tail { slow_count: slow, count, latency: above }) = member.tail(|reading| Some(&reading.commit)) else {
                     let past_tail = member.value(|now| now.commit.tail());
-                    notes.add_historical_hint(
+                    collector.add_historical_hint(
                         member,
                         "had a slow database",
                         "commits",
@@ -129,7 +134,7 @@ pub(super) fn slow_backend_disk(cluster: &Cluster, notes: &mut Collector) {
             }
         };
         if value > limit {
-            notes
+            collector
                 .add_member_finding(
                     Warning,
                     member,
@@ -145,24 +150,24 @@ pub(super) fn slow_backend_disk(cluster: &Cluster, notes: &mut Collector) {
 }
 
 /// Finds a member that is much slower than the others, even though it is within the other checks' thresholds.
-pub(super) fn slow_outlier(cluster: &Cluster, notes: &mut Collector) {
-    notes.for_each_member(cluster, |notes, member| {
+pub(super) fn slow_outlier(cluster: &Cluster, collector: &mut Collector) {
+    collector.for_each_member(cluster, |collector, member| {
         member.value(|now| now.kind)?;
         let has_slow_disk = member
             .tail(|reading| Some(&reading.fsync))
-            .is_some_and(|tail| tail.above >= limits::FSYNC);
+            .is_some_and(|tail| tail.latency >= limits::FSYNC);
         if has_slow_disk || !slow_links(cluster, member).is_empty() {
             return Some(());
         }
         // A single spike can skew a mean, so also require the histogram's tail latency to be high.
         let outlier = |measure: &dyn Fn(&Member) -> Option<f64>, tail: Option<f64>, floor: f64| {
             let value = measure(member)?;
-            let others = median_of_others(cluster, member, measure)?;
-            let limit = floor.max(limits::OUTLIER * others);
-            (value > limit && tail? >= floor).then_some((value, others, limit))
+            let peer_median = median_of_others(cluster, member, measure)?;
+            let limit = floor.max(limits::OUTLIER * peer_median);
+            (value > limit && tail? >= floor).then_some((value, peer_median, limit))
         };
         let tail =
-            |histogram: fn(&Reading) -> Option<&Histogram>| Some(member.tail(histogram)?.above);
+            |histogram: fn(&Reading) -> Option<&Histogram>| Some(member.tail(histogram)?.latency);
         // The member cannot be evaluated if none of these histograms has enough new observations.
         tail(|reading| Some(&reading.fsync))
             .or(tail(|reading| Some(&reading.work)))
@@ -209,10 +214,10 @@ pub(super) fn slow_outlier(cluster: &Cluster, notes: &mut Collector) {
             ),
         ];
         let mut causes = causes.into_iter();
-        if let Some((cause, operation, metric, step, Some((value, others, limit)))) =
+        if let Some((cause, operation, metric, step, Some((value, peer_median, limit)))) =
             causes.find(|cause| cause.4.is_some())
         {
-            notes
+            collector
                 .add_member_finding(
                     Warning,
                     member,
@@ -221,7 +226,7 @@ pub(super) fn slow_outlier(cluster: &Cluster, notes: &mut Collector) {
                 .explain(format!(
                     "{operation} takes {}, compared with {} on the other members.{cpu_text}",
                     time(value),
-                    time(others)
+                    time(peer_median)
                 ))
                 .add_evidence(metric, value, limit)
                 .add_step(step);
@@ -230,8 +235,8 @@ pub(super) fn slow_outlier(cluster: &Cluster, notes: &mut Collector) {
     });
 }
 
-pub(super) fn behind(cluster: &Cluster, notes: &mut Collector) {
-    notes.for_each_member(cluster, |notes, member| {
+pub(super) fn apply_lag(cluster: &Cluster, collector: &mut Collector) {
+    collector.for_each_member(cluster, |collector, member| {
         let window = member.window()?;
         let lag = cluster.lag(member)?;
         let progress = window.growth(|reading| reading.applied)?;
@@ -274,7 +279,7 @@ pub(super) fn behind(cluster: &Cluster, notes: &mut Collector) {
             let remaining = cluster.snapshot_bytes_remaining(member);
             let remaining = remaining.map(|bytes| format!(" The leader has {} left to send.", size(bytes)));
             let remaining = remaining.unwrap_or_default();
-            notes
+            collector
                 .add_member_finding(Problem, member, "is not making progress")
                 .explain(format!(
                     "It has applied nothing for {} and is {lag} entries behind. {cause}{remaining}",
@@ -283,7 +288,7 @@ pub(super) fn behind(cluster: &Cluster, notes: &mut Collector) {
                 .add_evidence(APPLIED_METRIC, lag, 0.0)
                 .add_step(step);
         } else if earlier_lag > limits::LAG.max(entries_per_second) && lag >= earlier_lag {
-            notes
+            collector
                 .add_member_finding(
                     Level::problem_if(lag > limits::LAG_PROBLEM),
                     member,
@@ -300,11 +305,11 @@ pub(super) fn behind(cluster: &Cluster, notes: &mut Collector) {
     });
 }
 
-pub(super) fn overload(cluster: &Cluster, notes: &mut Collector) {
-    notes.for_each_member(cluster, |notes, member| {
+pub(super) fn overload(cluster: &Cluster, collector: &mut Collector) {
+    collector.for_each_member(cluster, |collector, member| {
         let window = member.window()?;
         window.before.kind.and(window.now.kind)?;
-        let Details { before, now, .. } = notes.context.details(member);
+        let Details { before, now, .. } = collector.context.details(member);
         let rejected = now.rejected - before.rejected;
         // A wait is recorded only when it ends, so the gauge is needed to see a queue that does not move.
         let mean_queue = (now.waited - before.waited) / window.seconds();
@@ -323,7 +328,7 @@ pub(super) fn overload(cluster: &Cluster, notes: &mut Collector) {
         } else {
             return Some(());
         };
-        notes
+        collector
             .add_member_finding(
                 Level::problem_if(rejected > 0.0),
                 member,
@@ -338,24 +343,24 @@ pub(super) fn overload(cluster: &Cluster, notes: &mut Collector) {
     });
 }
 
-pub(super) fn slow_apply(cluster: &Cluster, notes: &mut Collector) {
-    notes.for_each_member(cluster, |notes, member| {
+pub(super) fn slow_apply(cluster: &Cluster, collector: &mut Collector) {
+    collector.for_each_member(cluster, |collector, member| {
         let window = member.window()?;
-        let slow = window.growth(|reading| reading.slow_applies)?;
+        let slow_applies = window.growth(|reading| reading.slow_applies)?;
         let total = window.events(|reading| Some(&reading.work))?.count;
         let pending = window.now.pending?.min(window.before.pending?);
         // With many clients, many proposals are pending at any time. They count as a backlog only if the member would
         // need more than a second to apply them.
         let pending_max = limits::PENDING.max(window.rate(|reading| reading.applied)?);
-        let (explanation, metric, value, limit) = if slow > TOLERATED_SLOW_EVENTS.max(total / 100.0) {
+        let (explanation, metric, value, limit) = if slow_applies > TOLERATED_SLOW_EVENTS.max(total / 100.0) {
             let explanation = format!(
-                "{slow} requests in {} took too long to read or apply.",
+                "{slow_applies} requests in {} took too long to read or apply.",
                 time(window.seconds())
             );
             (
                 explanation,
                 "etcd_server_slow_apply_total",
-                slow,
+                slow_applies,
                 TOLERATED_SLOW_EVENTS.max(total / 100.0),
             )
         } else if pending > pending_max {
@@ -369,7 +374,7 @@ pub(super) fn slow_apply(cluster: &Cluster, notes: &mut Collector) {
         } else {
             return Some(());
         };
-        notes
+        collector
             .add_member_finding(Warning, member, "is slow to serve requests")
             .explain(explanation)
             .add_evidence(metric, value, limit)
@@ -379,14 +384,14 @@ pub(super) fn slow_apply(cluster: &Cluster, notes: &mut Collector) {
     });
 }
 
-pub(super) fn late_heartbeats(cluster: &Cluster, notes: &mut Collector) {
-    notes.for_each_member(cluster, |notes, member| {
+pub(super) fn late_heartbeats(cluster: &Cluster, collector: &mut Collector) {
+    collector.for_each_member(cluster, |collector, member| {
         let window = member.window()?;
         let late_count = window.growth(|reading| reading.late_heartbeats)?;
         let rate = late_count / window.seconds();
         // A single stall delays one heartbeat per follower, so scale the threshold by the number of followers.
         if rate > limits::LATE_RATE && late_count > TOLERATED_SLOW_EVENTS * (cluster.members.len() - 1) as f64 {
-            notes
+            collector
                 .add_member_finding(Warning, member, "is sending heartbeats late")
                 .explain(format!(
                     "{late_count} heartbeats were late in {}. Longer delays will trigger an election.",

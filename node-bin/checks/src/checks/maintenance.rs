@@ -14,12 +14,12 @@ use crate::{
 /// The number of responses etcd queues per watch stream before it marks a watcher as slow (etcd: mvcc, `chanBufLen`).
 const ETCD_WATCH_BUFFER: f64 = 128.0;
 
-pub(super) fn clock_skew(cluster: &Cluster, notes: &mut Collector) {
-    notes.for_each_member(cluster, |notes, member| {
+pub(super) fn clock_skew(cluster: &Cluster, collector: &mut Collector) {
+    collector.for_each_member(cluster, |collector, member| {
         let skew = member.clock_ahead?;
         if skew.abs() > limits::CLOCK {
             let direction = if skew > 0.0 { "ahead of" } else { "behind" };
-            notes
+            collector
                 .add_member_finding(Warning, member, "has clock skew")
                 .explain(format!(
                     "Its clock is {} {direction} the clock of the machine running this check.",
@@ -34,11 +34,11 @@ pub(super) fn clock_skew(cluster: &Cluster, notes: &mut Collector) {
     });
 }
 
-pub(super) fn file_descriptors(cluster: &Cluster, notes: &mut Collector) {
-    notes.for_each_member(cluster, |notes, member| {
+pub(super) fn file_descriptors(cluster: &Cluster, collector: &mut Collector) {
+    collector.for_each_member(cluster, |collector, member| {
         let (open, max) = member.value(|now| now.files.zip(now.files_max))?;
         if open > max * limits::FILES {
-            notes
+            collector
                 .add_member_finding(Warning, member, "is running out of file descriptors")
                 .explain(format!("{open} of {max} are in use. The next burst of client connections will fail."))
                 .add_evidence("process_open_fds", open, max * limits::FILES)
@@ -48,11 +48,11 @@ pub(super) fn file_descriptors(cluster: &Cluster, notes: &mut Collector) {
     });
 }
 
-pub(super) fn slow_watchers(cluster: &Cluster, notes: &mut Collector) {
-    notes.for_each_member(cluster, |notes, member| {
+pub(super) fn slow_watchers(cluster: &Cluster, collector: &mut Collector) {
+    collector.for_each_member(cluster, |collector, member| {
         let window = member.window()?;
-        let slow = window.now.slow_watchers?.min(window.before.slow_watchers?);
-        let Details { before, now, .. } = notes.context.details(member);
+        let slow_count = window.now.slow_watchers?.min(window.before.slow_watchers?);
+        let Details { before, now, .. } = collector.context.details(member);
         // The gauge also counts new watchers that are still catching up from an old revision.
         let is_stuck = match window.now.kind? {
             Kind::Ours => now.watch_requests == before.watch_requests,
@@ -61,32 +61,32 @@ pub(super) fn slow_watchers(cluster: &Cluster, notes: &mut Collector) {
                     && now.pending_events >= before.pending_events
             }
         };
-        if slow > 0.0 && !is_stuck {
-            notes.mark_incomplete(format!(
+        if slow_count > 0.0 && !is_stuck {
+            collector.mark_incomplete(format!(
                 "watchers on {} are behind, but may simply be new",
                 member.name
             ));
-        } else if slow > 0.0 {
-            notes
+        } else if slow_count > 0.0 {
+            collector
                 .add_member_finding(
                     Warning,
                     member,
                     "has clients that consume watch events too slowly",
                 )
                 .explain(format!(
-                    "At least {slow} watchers were behind at both the start and the end of the sample. Those clients \
+                    "At least {slow_count} watchers were behind at both the start and the end of the sample. Those clients \
                      have stale caches."
                 ))
-                .add_evidence("etcd_debugging_mvcc_slow_watcher_total", slow, 0.0)
+                .add_evidence("etcd_debugging_mvcc_slow_watcher_total", slow_count, 0.0)
                 .add_step("Have the clients watch fewer keys, or give them more CPU.");
         }
         Some(())
     });
 }
 
-pub(super) fn versions(cluster: &Cluster, notes: &mut Collector) {
+pub(super) fn versions(cluster: &Cluster, collector: &mut Collector) {
     let mut releases: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    notes.for_each_member(cluster, |_, member| {
+    collector.for_each_member(cluster, |_, member| {
         let version = member.now.as_ref()?.version.as_ref()?;
         let release = version
             .rsplit_once('.')
@@ -101,7 +101,7 @@ pub(super) fn versions(cluster: &Cluster, notes: &mut Collector) {
         let groups = releases
             .iter()
             .map(|(release, names)| format!("{release} on {}", list(names)));
-        notes
+        collector
             .add_finding(Warning, "the members run different minor versions")
             .explain(format!(
                 "The cluster runs {}. This is fine for a day, but not for weeks.",
@@ -114,7 +114,7 @@ pub(super) fn versions(cluster: &Cluster, notes: &mut Collector) {
         .iter()
         .filter_map(|member| member.now.as_ref());
     if readings.any(|now| now.is_downgrading) {
-        notes
+        collector
             .add_finding(Warning, "a downgrade is in progress")
             .explain("A downgrade was enabled, but not all members run the older version yet.")
             .add_step("Finish the downgrade, or cancel it with `etcdctl downgrade cancel`.");
@@ -122,8 +122,8 @@ pub(super) fn versions(cluster: &Cluster, notes: &mut Collector) {
 }
 
 /// Checks the members that run with `--backup-url`. Returns whether there are any.
-fn continuous_backup(cluster: &Cluster, notes: &mut Collector) -> bool {
-    let context = notes.context;
+fn continuous_backup(cluster: &Cluster, collector: &mut Collector) -> bool {
+    let context = collector.context;
     let backup_members = cluster.members.iter().filter_map(|member| {
         let covered_until = context.details(member).now.backup_covered?;
         Some((member, member.now.as_ref()?, covered_until))
@@ -141,14 +141,14 @@ fn continuous_backup(cluster: &Cluster, notes: &mut Collector) -> bool {
             ),
         };
         if age > limits::BACKUP_LAG {
-            notes
+            collector
                 .add_member_finding(Warning, member, "has a continuous backup that is behind")
                 .explain(format!("{state} {}.", time(age)))
                 .add_evidence("node_bin_backup_covered_timestamp_seconds", age, limits::BACKUP_LAG)
                 .add_step("Check its log for the cause, such as a full bucket or wrong credentials. Until that is fixed, \
                  take backups with `etcdctl snapshot save FILE`.");
         } else if *covered_until == 0.0 {
-            notes.mark_incomplete(format!(
+            collector.mark_incomplete(format!(
                 "{} has not stored its first base snapshot yet",
                 member.name
             ));
@@ -157,21 +157,21 @@ fn continuous_backup(cluster: &Cluster, notes: &mut Collector) -> bool {
     !backup_members.is_empty()
 }
 
-pub(super) fn backup(cluster: &Cluster, notes: &mut Collector) {
-    if continuous_backup(cluster, notes) {
+pub(super) fn backup(cluster: &Cluster, collector: &mut Collector) {
+    if continuous_backup(cluster, collector) {
         return;
     }
     let mut is_recent = false;
     let mut min_uptime = f64::INFINITY;
-    let mut undated = Vec::new();
-    notes.for_each_member(cluster, |_, member| {
+    let mut undated_backups = Vec::new();
+    collector.for_each_member(cluster, |_, member| {
         let (backups, uptime) = member.value(|now| now.backups.zip(now.uptime()))?;
         let new_backups = member
             .window()
             .and_then(|window| window.growth(|reading| reading.backups));
         if backups > 0.0 {
             is_recent |= uptime <= limits::BACKUP || new_backups > Some(0.0);
-            undated.push(format!(
+            undated_backups.push(format!(
                 "{backups} from {} in {}",
                 member.name,
                 time(uptime)
@@ -181,19 +181,19 @@ pub(super) fn backup(cluster: &Cluster, notes: &mut Collector) {
         Some(())
     });
     if is_recent {
-        notes.incomplete_reasons.clear();
-    } else if !undated.is_empty() {
-        notes.mark_incomplete(format!(
+        collector.incomplete_reasons.clear();
+    } else if !undated_backups.is_empty() {
+        collector.mark_incomplete(format!(
             "snapshots were saved ({}), but the metrics do not show when",
-            list(undated)
+            list(undated_backups)
         ));
-    } else if notes.incomplete_reasons.is_empty() && min_uptime <= limits::BACKUP {
-        notes.mark_incomplete(format!(
+    } else if collector.incomplete_reasons.is_empty() && min_uptime <= limits::BACKUP {
+        collector.mark_incomplete(format!(
             "a member has been running for less than {}",
             time(limits::BACKUP)
         ));
-    } else if notes.incomplete_reasons.is_empty() && min_uptime.is_finite() {
-        notes
+    } else if collector.incomplete_reasons.is_empty() && min_uptime.is_finite() {
+        collector
             .add_finding(Warning, format!("no backup has been taken for {}", time(min_uptime)))
             .explain("No member has sent a snapshot to a client since it started. Disk-level backups cannot be detected.")
             .add_evidence("grpc_server_handled_total", min_uptime, limits::BACKUP)
@@ -201,10 +201,10 @@ pub(super) fn backup(cluster: &Cluster, notes: &mut Collector) {
     }
 }
 
-pub(super) fn open_access(cluster: &Cluster, notes: &mut Collector) {
-    notes.for_each_member(cluster, |notes, member| {
+pub(super) fn open_access(cluster: &Cluster, collector: &mut Collector) {
+    collector.for_each_member(cluster, |collector, member| {
         if member.is_open? {
-            notes
+            collector
                 .add_member_finding(Warning, member, "lets anyone on the network read and write")
                 .explain(
                     "Its client URL is not a loopback address, and it serves clients that present neither a \

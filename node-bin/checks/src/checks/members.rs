@@ -13,24 +13,24 @@ use crate::{
 };
 
 /// Whether any member is known to run with `--self-heal`. If so, a member that is down probably has the flag too.
-fn any_self_heals(cluster: &Cluster, notes: &Collector) -> bool {
+fn any_self_heals(cluster: &Cluster, collector: &Collector) -> bool {
     let mut members = cluster.members.iter();
-    members.any(|member| notes.context.details(member).now.can_heal)
+    members.any(|member| collector.context.details(member).now.can_heal)
 }
 
-pub(super) fn reachability(cluster: &Cluster, notes: &mut Collector) {
+pub(super) fn reachability(cluster: &Cluster, collector: &mut Collector) {
     let mut members = cluster.members.iter();
-    let has_witness = members.any(|member| member.value(|now| now.kind).is_some());
-    let any_self_heals = any_self_heals(cluster, notes);
+    let has_any_metrics = members.any(|member| member.value(|now| now.kind).is_some());
+    let any_self_heals = any_self_heals(cluster, collector);
     for member in cluster.started() {
         if let Some(reason) = member
             .unread
             .as_ref()
             .filter(|_| member.now.is_none() && member.answers())
         {
-            notes.mark_missing_data(member);
-            if !has_witness {
-                notes
+            collector.mark_missing_data(member);
+            if !has_any_metrics {
+                collector
                     .add_member_finding(Warning, member, "cannot be reached from here")
                     .explain(format!("The request failed: {reason}. The other members' metrics are needed to tell \
                      whether it is running."))
@@ -39,7 +39,7 @@ pub(super) fn reachability(cluster: &Cluster, notes: &mut Collector) {
             }
         }
         if let Some(reason) = &member.no_status {
-            notes.mark_incomplete(format!(
+            collector.mark_incomplete(format!(
                 "only the metrics of {} are available: {reason}",
                 member.name
             ));
@@ -48,7 +48,7 @@ pub(super) fn reachability(cluster: &Cluster, notes: &mut Collector) {
             continue;
         };
         if let Some(remaining) = cluster.snapshot_bytes_remaining(member) {
-            notes
+            collector
                 .add_member_finding(Problem, member, "does not respond and is receiving a snapshot")
                 .explain(format!(
                     "After starting, a member serves clients only once it has caught up. The leader has {} left to send.",
@@ -69,13 +69,13 @@ pub(super) fn reachability(cluster: &Cluster, notes: &mut Collector) {
                 .filter(has_lost_link)
                 .map(|other| &other.name),
         );
-        let witnesses = match &*others {
+        let peer_reports = match &*others {
             "" => "No other member reports it as unreachable.".into(),
             _ => format!("{others} cannot reach it either."),
         };
-        let finding = notes
+        let finding = collector
             .add_member_finding(Problem, member, "does not respond")
-            .explain(format!("The request failed: {reason}. {witnesses}"))
+            .explain(format!("The request failed: {reason}. {peer_reports}"))
             .add_step("Check that its process is running and is not paused, and that the network can reach its ports.")
             .add_step("If it is running, look for disk errors (`dmesg`): an etcd member with a hung disk stops responding \
              entirely.")
@@ -87,12 +87,12 @@ pub(super) fn reachability(cluster: &Cluster, notes: &mut Collector) {
     }
 }
 
-pub(super) fn split(cluster: &Cluster, notes: &mut Collector) {
-    notes.for_each_member(cluster, |notes, member| {
+pub(super) fn split_brain(cluster: &Cluster, collector: &mut Collector) {
+    collector.for_each_member(cluster, |collector, member| {
         member.listed.as_ref()?;
         if member.lists_no_peers(cluster) {
-            let context = notes.context;
-            let finding = notes
+            let context = collector.context;
+            let finding = collector
                 .add_member_finding(Problem, member, "has bootstrapped a separate cluster")
                 .explain("Its member list contains none of the other members. This happens when a member starts with \
                  an empty data directory.")
@@ -103,7 +103,7 @@ pub(super) fn split(cluster: &Cluster, notes: &mut Collector) {
         Some(())
     });
     for endpoint in &cluster.strangers {
-        notes
+        collector
             .add_finding(
                 Problem,
                 format!("{endpoint} is not a member of this cluster"),
@@ -113,11 +113,11 @@ pub(super) fn split(cluster: &Cluster, notes: &mut Collector) {
     }
 }
 
-pub(super) fn unhealthy(cluster: &Cluster, notes: &mut Collector) {
-    notes.for_each_member(cluster, |notes, member| {
+pub(super) fn unhealthy(cluster: &Cluster, collector: &mut Collector) {
+    collector.for_each_member(cluster, |collector, member| {
         let now = member.now.as_ref()?;
         if now.kind? == Kind::Go {
-            notes.mark_incomplete(format!("{} runs upstream etcd", member.name));
+            collector.mark_incomplete(format!("{} runs upstream etcd", member.name));
         }
         let (summary, step) = match now.trouble.as_deref() {
             None => return Some(()),
@@ -156,7 +156,7 @@ pub(super) fn unhealthy(cluster: &Cluster, notes: &mut Collector) {
             Some("diverged") => ("has data that differs from the other members", "Compare the members' data with `doctor --hash`."),
             // A newer release may report faults that this one does not know.
             Some(unknown) => {
-                notes
+                collector
                     .add_member_finding(Problem, member, &format!("reports the fault `{unknown}`"))
                     .explain("This version of `doctor` does not recognize that fault.")
                     .add_evidence("raft_node_trouble", 1.0, 0.0)
@@ -170,7 +170,7 @@ pub(super) fn unhealthy(cluster: &Cluster, notes: &mut Collector) {
             false if now.trouble.as_deref() == Some("diverged") => "Reads from it may return wrong data.",
             false => "It still has all data and serves reads.",
         };
-        notes
+        collector
             .add_member_finding(Problem, member, summary)
             .explain(format!("The member reports this itself. {effect}"))
             .add_evidence("raft_node_trouble", 1.0, 0.0)
@@ -179,15 +179,15 @@ pub(super) fn unhealthy(cluster: &Cluster, notes: &mut Collector) {
     });
 }
 
-pub(super) fn unstarted(cluster: &Cluster, notes: &mut Collector) {
-    let any_self_heals = any_self_heals(cluster, notes);
+pub(super) fn unstarted(cluster: &Cluster, collector: &mut Collector) {
+    let any_self_heals = any_self_heals(cluster, collector);
     let has_leader = cluster.has_leader();
     for member in cluster.members.iter().filter(|member| member.is_unstarted) {
         let effect = match member.is_learner {
             true => "It counts toward the learner limit.",
             false => "It counts toward the quorum size.",
         };
-        let finding = notes
+        let finding = collector
             .add_member_finding(Warning, member, "was added but has never started")
             .explain(format!("It has no name in the member list. {effect}"));
         if any_self_heals && member.is_learner {
@@ -204,24 +204,27 @@ pub(super) fn unstarted(cluster: &Cluster, notes: &mut Collector) {
     }
 }
 
-pub(super) fn learner(cluster: &Cluster, notes: &mut Collector) {
-    notes.for_each_member(cluster, |notes, member| {
+pub(super) fn learner(cluster: &Cluster, collector: &mut Collector) {
+    collector.for_each_member(cluster, |collector, member| {
         // A self-healing learner verifies its data first and then promotes itself.
-        if !member.is_learner || notes.context.details(member).now.heal_step.is_some() {
+        if !member.is_learner || collector.context.details(member).now.heal_step.is_some() {
             return Some(());
         }
         // Without the learner's metrics, we cannot rule out that it is self-healing.
         member.value(|now| now.kind)?;
-        let share = member.value(|now| now.applied)?
+        let applied_fraction = member.value(|now| now.applied)?
             / cluster
                 .max_applied_index(|peer| peer.now.as_ref())?
                 .max(1.0);
-        let progress_text = format!("It has applied {} of the Raft log.", percent(share));
-        if share >= limits::LEARNER_READY {
+        let progress_text = format!(
+            "It has applied {} of the Raft log.",
+            percent(applied_fraction)
+        );
+        if applied_fraction >= limits::LEARNER_READY {
             let all_working = cluster
                 .members
                 .iter()
-                .all(|peer| notes.context.is_participating(cluster, peer));
+                .all(|peer| collector.context.is_participating(cluster, peer));
             let is_lagging = cluster.max_applied_index(|peer| peer.before.as_ref())
                 > member.value(|now| now.applied);
             if !all_working
@@ -233,17 +236,17 @@ pub(super) fn learner(cluster: &Cluster, notes: &mut Collector) {
                 // which could stop all writes. Other checks report the underlying problem.
                 return Some(());
             }
-            notes
+            collector
                 .add_member_finding(Hint, member, "is a learner that is ready for promotion")
                 .explain(progress_text)
                 .add_step(format!("`etcdctl member promote {}`", member.id));
         } else if member.window()?.growth(|reading| reading.applied)? == 0.0 {
-            notes
+            collector
                 .add_member_finding(Warning, member, "is a learner that is not catching up")
                 .explain(progress_text)
                 .add_evidence(
                     "etcd_server_proposals_applied_total",
-                    share,
+                    applied_fraction,
                     limits::LEARNER_READY,
                 )
                 .add_step("Unless it is receiving a snapshot, check its log and the leader's log.");
@@ -252,11 +255,11 @@ pub(super) fn learner(cluster: &Cluster, notes: &mut Collector) {
     });
 }
 
-pub(super) fn even_voter_count(cluster: &Cluster, notes: &mut Collector) {
+pub(super) fn even_voter_count(cluster: &Cluster, collector: &mut Collector) {
     let voters = cluster.voters().count();
     // Do not report an even number of voters while there is a learner, because promoting it will change the number.
     if voters > 0 && voters.is_multiple_of(2) && voters == cluster.members.len() {
-        notes
+        collector
             .add_finding(
                 Hint,
                 format!(

@@ -1,4 +1,4 @@
-//! Explains why a cluster with `--members-file` differs from its list.
+//! Explains why a cluster's membership does not match its `--members-file`.
 
 use crate::{
     cluster::Cluster,
@@ -8,8 +8,8 @@ use crate::{
     },
 };
 
-pub(super) fn mismatch(cluster: &Cluster, notes: &mut Collector) {
-    let context = notes.context;
+pub(super) fn mismatch(cluster: &Cluster, collector: &mut Collector) {
+    let context = collector.context;
     let mut reported = Vec::new();
     for member in cluster.started() {
         let Some(blocker @ [reason, name]) = &context.details(member).now.list_blocker else {
@@ -26,7 +26,7 @@ pub(super) fn mismatch(cluster: &Cluster, notes: &mut Collector) {
         } else {
             Warning
         };
-        notes
+        collector
             .add_member_finding(
                 level,
                 member,
@@ -37,7 +37,7 @@ pub(super) fn mismatch(cluster: &Cluster, notes: &mut Collector) {
     }
     let differs = |member| context.details(member).now.list_differs == Some(true);
     if reported.is_empty() && cluster.started().any(differs) {
-        notes
+        collector
             .add_finding(Hint, "the membership is changing to match the members file")
             .explain("No member reports an obstacle.")
             .add_step("Wait. If this persists, read the lines in the leader's log that start with `members file`.");

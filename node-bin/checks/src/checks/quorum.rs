@@ -17,12 +17,12 @@ const QUARTER_HOUR: f64 = 900.0;
 /// Adds the recovery steps for a quorum that may be permanently lost. The steps recommend the data of a surviving
 /// member over a backup.
 fn add_recovery_steps(finding: &mut Finding, cluster: &Cluster) {
-    let applied = |member: &&Member| member.value(|now| now.applied).unwrap_or(0.0);
+    let applied_index = |member: &&Member| member.value(|now| now.applied).unwrap_or(0.0);
     let is_usable = |member: &&Member| {
         member.now.is_some() && !member.lists_no_peers(cluster) && !cluster.is_corrupt(member)
     };
     let survivors = cluster.members.iter().filter(is_usable);
-    let rank = |member: &&Member| (applied(member) as u64, !member.is_learner);
+    let rank = |member: &&Member| (applied_index(member) as u64, !member.is_learner);
     let Some(best) = survivors.max_by_key(rank) else {
         finding.add_step("If they are permanently lost, keep their data directories and restore the latest backup.");
         return;
@@ -32,7 +32,7 @@ fn add_recovery_steps(finding: &mut Finding, cluster: &Cluster) {
         "Only if they are permanently lost: {name} has the most recent reachable data, up to index {}. First save a \
          snapshot from that member: `etcdctl snapshot save FILE`. Restoring an older backup would lose all later \
          writes.",
-        applied(&best)
+        applied_index(&best)
     ));
     finding.add_step(match best.is_learner {
         true => "Then stop all members, move their data directories aside, and restore that file on each member with \
@@ -46,26 +46,27 @@ fn add_recovery_steps(finding: &mut Finding, cluster: &Cluster) {
      repair` can read them.");
 }
 
-pub(super) fn quorum(cluster: &Cluster, notes: &mut Collector) {
+pub(super) fn quorum(cluster: &Cluster, collector: &mut Collector) {
     let voters = cluster.voters().count();
     let majority = cluster.majority();
-    let context = notes.context;
+    let context = collector.context;
     let is_working = |voter: &&Member| context.is_participating(cluster, voter);
-    let working = cluster.voters().filter(is_working).count();
+    let working_voters = cluster.voters().filter(is_working).count();
     for voter in cluster
         .voters()
         .filter(is_working)
         .filter(|voter| voter.now.is_none())
     {
-        notes.mark_missing_data(voter);
+        collector.mark_missing_data(voter);
     }
-    let counts =
-        format!("{working} of {voters} voting members are working, and a quorum needs {majority}.");
-    if working < majority && cluster.has_leader() {
+    let counts = format!(
+        "{working_voters} of {voters} voting members are working, and a quorum needs {majority}."
+    );
+    if working_voters < majority && cluster.has_leader() {
         // A leader steps down when it loses its quorum. Since there is still a leader, the other members may be running
         // and merely unreachable from the observer.
-        notes.mark_incomplete("too few members respond, but there is a leader");
-    } else if working < majority {
+        collector.mark_incomplete("too few members respond, but there is a leader");
+    } else if working_voters < majority {
         let (running, missing): (Vec<&Member>, _) = cluster
             .voters()
             .partition(|voter| voter.answers() && !voter.lists_no_peers(cluster));
@@ -80,7 +81,7 @@ pub(super) fn quorum(cluster: &Cluster, notes: &mut Collector) {
             }
             false => "the cluster has no quorum and cannot accept writes",
         };
-        let finding = notes.add_finding(Problem, summary).explain(counts);
+        let finding = collector.add_finding(Problem, summary).explain(counts);
         if running.len() >= majority {
             finding.add_step("A majority of the members is running, and no data is lost. Fix the network or disk problems \
              in the other findings.");
@@ -95,15 +96,15 @@ pub(super) fn quorum(cluster: &Cluster, notes: &mut Collector) {
             "If they are down, start {missing} with the existing data. No data is lost in that case."
         ));
         add_recovery_steps(finding, cluster);
-    } else if working == majority && working < voters {
-        notes
+    } else if working_voters == majority && working_voters < voters {
+        collector
             .add_finding(Warning, "one more failure will stop all writes")
             .explain(counts)
             .add_step("Bring the missing member back before you restart another one.");
     }
 }
 
-pub(super) fn leader(cluster: &Cluster, notes: &mut Collector) {
+pub(super) fn leader(cluster: &Cluster, collector: &mut Collector) {
     // An election takes 1 to 2 s, so only report a state that appears in both readings.
     let in_both_readings =
         |member: &Member, state: fn(&Reading) -> Option<bool>, expected: bool| {
@@ -112,7 +113,7 @@ pub(super) fn leader(cluster: &Cluster, notes: &mut Collector) {
         };
     let leader = cluster.leader();
     let mut leaderless = Vec::new();
-    notes.for_each_member(cluster, |notes, member| {
+    collector.for_each_member(cluster, |collector, member| {
         let has_no_leader = in_both_readings(member, |reading| reading.has_leader, false)?;
         let claims_leadership = in_both_readings(member, |reading| reading.is_leader, true)?;
         match leader.filter(|leader| leader.id != member.id) {
@@ -124,7 +125,7 @@ pub(super) fn leader(cluster: &Cluster, notes: &mut Collector) {
                 } else {
                     "has no leader"
                 };
-                notes
+                collector
                     .add_member_finding(Problem, member, summary)
                     .explain(format!(
                         "The other members follow {}. Writes sent to {} fail.",
@@ -147,7 +148,7 @@ pub(super) fn leader(cluster: &Cluster, notes: &mut Collector) {
         } else {
             "no leader can be reached from here"
         };
-        let finding = notes
+        let finding = collector
             .add_finding(Problem, summary)
             .explain(format!("{} had no leader at both the start and the end of the sample.", list(leaderless)))
             .add_evidence("etcd_server_has_leader", 0.0, 1.0)
@@ -164,7 +165,7 @@ pub(super) fn leader(cluster: &Cluster, notes: &mut Collector) {
     }
 }
 
-pub(super) fn elections(cluster: &Cluster, notes: &mut Collector) {
+pub(super) fn elections(cluster: &Cluster, collector: &mut Collector) {
     // The first election does not count as a leader change.
     let changes = |reading: &Reading| Some(reading.leader_changes?.max(1.0) - 1.0);
     let sampled = cluster.members.iter().filter_map(|member| {
@@ -177,7 +178,7 @@ pub(super) fn elections(cluster: &Cluster, notes: &mut Collector) {
         Some((member, now.uptime()?, changes(now)?))
     });
     let Some(since_start) = since_start.max_by(|a, b| a.1.total_cmp(&b.1)) else {
-        return notes.mark_incomplete("no member's metrics are available");
+        return collector.mark_incomplete("no member's metrics are available");
     };
     // Allow for one leader change per member, which a rolling restart can cause.
     let restarts = cluster.members.len() as f64;
@@ -187,26 +188,26 @@ pub(super) fn elections(cluster: &Cluster, notes: &mut Collector) {
     ];
     let per_quarter_hour = |seconds: f64, changes: f64| changes / (seconds / QUARTER_HOUR).max(1.0);
     let rated_spans = spans.into_iter().enumerate().filter_map(|(index, span)| {
-        let (witness, seconds, changes) = span?;
+        let (member, seconds, changes) = span?;
         let level = match index == 0 || seconds <= QUARTER_HOUR {
             true => Level::problem_if(per_quarter_hour(seconds, changes) >= limits::ELECTIONS),
             false => Hint,
         };
-        Some((level, witness, seconds, changes))
+        Some((level, member, seconds, changes))
     });
-    let Some((level, witness, seconds, changes)) = rated_spans.max_by_key(|span| span.0) else {
+    let Some((level, member, seconds, changes)) = rated_spans.max_by_key(|span| span.0) else {
         return;
     };
     let summary = match level {
         Hint => {
-            notes.mark_incomplete("the metrics do not show when the leader changed");
+            collector.mark_incomplete("the metrics do not show when the leader changed");
             "the leader changed frequently at some point"
         }
         _ => "the leader is changing frequently",
     };
-    notes
+    collector
         .add_finding(level, summary)
-        .explain(format!("{} has seen {changes} leader changes in {}.", witness.name, time(seconds)))
+        .explain(format!("{} has seen {changes} leader changes in {}.", member.name, time(seconds)))
         .add_evidence("etcd_server_leader_changes_seen_total", per_quarter_hour(seconds, changes), limits::ELECTIONS)
         .add_step("Look for a slow disk, a slow network or CPU throttling. Raise `--election-timeout` only after ruling \
          these out.");

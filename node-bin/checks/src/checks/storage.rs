@@ -22,20 +22,20 @@ const DISARM_STEP: &str = "Clear the alarm: `etcdctl alarm disarm`.";
 /// Adds a finding for each member that has an alarm of the given kind.
 fn report_alarms(
     cluster: &Cluster,
-    notes: &mut Collector,
+    collector: &mut Collector,
     kind: &str,
     summary: &str,
     explain: impl Fn(&mut Finding),
 ) {
     if cluster.members.iter().all(|member| member.now.is_none()) {
-        notes.mark_incomplete("alarms could not be read from any member");
+        collector.mark_incomplete("alarms could not be read from any member");
     }
     let matching = cluster.alarms().filter(|alarm| alarm.kind == kind);
     for id in matching.map(|alarm| &alarm.member).collect::<BTreeSet<_>>() {
         let member = cluster.members.iter().find(|member| member.id == *id);
         let finding = match member {
-            Some(member) => notes.add_member_finding(Problem, member, summary),
-            None => notes.add_finding(Problem, format!("the member with ID {id} {summary}")),
+            Some(member) => collector.add_member_finding(Problem, member, summary),
+            None => collector.add_finding(Problem, format!("the member with ID {id} {summary}")),
         };
         explain(finding);
     }
@@ -59,11 +59,11 @@ fn add_shrink_steps(finding: &mut Finding, cluster: &Cluster, context: &Context)
     needs_manual_defrag.is_empty()
 }
 
-pub(super) fn space_alarm(cluster: &Cluster, notes: &mut Collector) {
-    let context = notes.context;
+pub(super) fn space_alarm(cluster: &Cluster, collector: &mut Collector) {
+    let context = collector.context;
     report_alarms(
         cluster,
-        notes,
+        collector,
         "NOSPACE",
         "has reached its quota",
         |finding| {
@@ -77,16 +77,16 @@ pub(super) fn space_alarm(cluster: &Cluster, notes: &mut Collector) {
     );
 }
 
-pub(super) fn corrupt(cluster: &Cluster, notes: &mut Collector) {
+pub(super) fn corruption(cluster: &Cluster, collector: &mut Collector) {
     let hashes = cluster
         .members
         .iter()
         .map(|member| member.hash.clone()?.ok());
     let hashes: Option<Vec<Hash>> = hashes.collect();
-    let all_agree = hashes.is_some_and(|all| all.iter().all(|hash| *hash == all[0]));
+    let all_agree = hashes.is_some_and(|hashes| hashes.iter().all(|hash| *hash == hashes[0]));
     report_alarms(
         cluster,
-        notes,
+        collector,
         "CORRUPT",
         "has a CORRUPT alarm",
         |finding| {
@@ -98,17 +98,17 @@ pub(super) fn corrupt(cluster: &Cluster, notes: &mut Collector) {
             finding.add_step(DISARM_STEP);
         },
     );
-    compare_hashes(cluster, notes);
+    compare_hashes(cluster, collector);
 }
 
-fn compare_hashes(cluster: &Cluster, notes: &mut Collector) {
-    let context = notes.context;
+fn compare_hashes(cluster: &Cluster, collector: &mut Collector) {
+    let context = collector.context;
     let mut hashes: Vec<(&Member, Hash)> = Vec::new();
     for member in &cluster.members {
         match &member.hash {
             Some(Ok(hash)) => hashes.push((member, *hash)),
             Some(Err(reason)) => {
-                notes.mark_incomplete(format!("{} returned no hash: {reason}", member.name))
+                collector.mark_incomplete(format!("{} returned no hash: {reason}", member.name))
             }
             None => {}
         }
@@ -120,7 +120,7 @@ fn compare_hashes(cluster: &Cluster, notes: &mut Collector) {
         .iter()
         .any(|(_, hash)| hash.compact_revision != first.compact_revision)
     {
-        return notes.mark_incomplete("the members have compacted at different revisions");
+        return collector.mark_incomplete("the members have compacted at different revisions");
     }
     let count_matching = |hash: &Hash| hashes.iter().filter(|(_, other)| other == hash).count();
     let (majority, minority): (Vec<_>, Vec<_>) = hashes
@@ -130,7 +130,7 @@ fn compare_hashes(cluster: &Cluster, notes: &mut Collector) {
         return;
     }
     if majority.is_empty() {
-        notes
+        collector
             .add_finding(Problem, "the members have inconsistent data")
             .explain("Their hashes at the same revision differ, and no majority agrees on one.")
             .add_step(
@@ -140,7 +140,7 @@ fn compare_hashes(cluster: &Cluster, notes: &mut Collector) {
     }
     let majority = list(majority.iter().map(|(member, _)| &member.name));
     for (member, _) in minority {
-        let finding = notes
+        let finding = collector
             .add_member_finding(
                 Problem,
                 member,
@@ -155,15 +155,15 @@ fn compare_hashes(cluster: &Cluster, notes: &mut Collector) {
     }
 }
 
-pub(super) fn quota(cluster: &Cluster, notes: &mut Collector) {
-    notes.for_each_member(cluster, |notes, member| {
+pub(super) fn quota(cluster: &Cluster, collector: &mut Collector) {
+    collector.for_each_member(cluster, |collector, member| {
         let reading = member.now.as_ref()?;
         let used = reading.size?;
         let quota = reading.quota?;
         let fraction = used / quota;
         if quota > 0.0 && fraction > limits::QUOTA {
-            let context = notes.context;
-            let finding = notes
+            let context = collector.context;
+            let finding = collector
                 .add_member_finding(
                     Level::problem_if(fraction > limits::QUOTA_PROBLEM),
                     member,
@@ -182,14 +182,14 @@ pub(super) fn quota(cluster: &Cluster, notes: &mut Collector) {
     });
 }
 
-pub(super) fn fragmentation(cluster: &Cluster, notes: &mut Collector) {
-    notes.for_each_member(cluster, |notes, member| {
+pub(super) fn fragmentation(cluster: &Cluster, collector: &mut Collector) {
+    collector.for_each_member(cluster, |collector, member| {
         let reading = member.now.as_ref()?;
         let total = reading.size?;
         let free = reading.size? - reading.size_in_use?;
         if free > limits::FREE_BYTES && free / total > limits::FREE_SHARE {
             let (level, step) = match reading.kind {
-                _ if frees_space_automatically(notes.context, member) => {
+                _ if frees_space_automatically(collector.context, member) => {
                     (Hint, "No action is needed. The member defragments automatically if the space stays free for 40 \
                      minutes.".into())
                 }
@@ -197,7 +197,7 @@ pub(super) fn fragmentation(cluster: &Cluster, notes: &mut Collector) {
                  defragmentation.")),
                 _ => (Warning, format!("{DEFRAG_STEP} An etcd member blocks all requests during defragmentation.")),
             };
-            notes
+            collector
                 .add_member_finding(
                     level,
                     member,
@@ -219,7 +219,7 @@ pub(super) fn fragmentation(cluster: &Cluster, notes: &mut Collector) {
     });
 }
 
-pub(super) fn compaction(cluster: &Cluster, notes: &mut Collector) {
+pub(super) fn compaction(cluster: &Cluster, collector: &mut Collector) {
     let histories = cluster.members.iter().filter_map(|member| {
         let reading = member.now.as_ref()?;
         // The time of the last compaction is lost on restart.
@@ -232,11 +232,11 @@ pub(super) fn compaction(cluster: &Cluster, notes: &mut Collector) {
         ))
     });
     match histories.max_by(|a, b| a.1.total_cmp(&b.1)) {
-        None => notes.mark_incomplete("no member's metrics are available"),
+        None => collector.mark_incomplete("no member's metrics are available"),
         Some((revisions, since_compaction))
             if revisions > limits::HISTORY_REVISIONS && since_compaction > limits::HISTORY_TIME =>
         {
-            notes
+            collector
                 .add_finding(Warning, "the history is not being compacted")
                 .explain(format!(
                     "It contains {revisions} revisions and has not been compacted for {}.",

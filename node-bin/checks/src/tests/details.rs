@@ -169,12 +169,17 @@ fn findings_and_advice_depend_on_the_context() {
         fault(&mut cluster, &mut context);
         context.classify_unreachable(&mut cluster);
         let report = run_checks_with_context(&cluster, &context, |_| true);
-        let found = report.findings.iter();
-        let found =
-            found.map(|found| (found.id, found.level, found.member.as_deref().unwrap_or("")));
+        let actual = report.findings.iter();
+        let actual = actual.map(|finding| {
+            (
+                finding.id,
+                finding.level,
+                finding.member.as_deref().unwrap_or(""),
+            )
+        });
         let report_text = format!("{report:?}");
         assert_eq!(
-            found.collect::<Vec<_>>(),
+            actual.collect::<Vec<_>>(),
             *expected,
             "case {index}: {report_text}"
         );

@@ -126,39 +126,39 @@ mod tests {
              client-transport-security:\n  trusted-ca-file: ca\n  cert-file: ''\n  data-dir: d\n\
              peer-transport-security:\n  allowed-cn: [a]\n  cert-allowed-cn: [b]\n",
         );
-        let texts = ["trusted-ca-file", "cert-file", "key-file", "data-dir"];
+        let names = ["trusted-ca-file", "cert-file", "key-file", "data-dir"];
         assert_eq!(
-            texts.map(|name| file.settings.text(name)),
+            names.map(|name| file.settings.text(name)),
             ["ca", "top", "top", "d"]
         );
         assert_eq!(file.settings.list("peer-cert-allowed-cn"), ["a"]);
         assert_eq!(file.warnings.len(), 5, "{:?}", file.warnings);
-        let overridden = "f.yml, line 1: trusted-ca-file belongs in client-transport-security, as trusted-ca-file; \
+        let override_warning = "f.yml, line 1: trusted-ca-file belongs in client-transport-security, as trusted-ca-file; \
                          it has no effect here, because the setting also appears in the correct place";
-        assert!(file.warnings.contains(&overridden.to_owned()));
+        assert!(file.warnings.contains(&override_warning.to_owned()));
     }
 
     #[test]
     fn a_misplaced_key_never_widens_access_or_risks_data() {
-        let clients = "client-transport-security:\n  client-cert-auth: true\n";
-        let peers = "peer-transport-security:\n  trusted-ca-file: ca\n";
+        let client_section = "client-transport-security:\n  client-cert-auth: true\n";
+        let peer_section = "peer-transport-security:\n  trusted-ca-file: ca\n";
         for (well_placed, misplaced) in [
-            (clients, "  force-new-cluster: true"),
-            (clients, "  unsafe-no-fsync: true"),
-            (clients, "trusted-ca-file: old"),
-            (clients, "  listen-client-urls: http://0.0.0.0:2379"),
-            (clients, "  auth-token: jwt,pub-key=old"),
+            (client_section, "  force-new-cluster: true"),
+            (client_section, "  unsafe-no-fsync: true"),
+            (client_section, "trusted-ca-file: old"),
+            (client_section, "  listen-client-urls: http://0.0.0.0:2379"),
+            (client_section, "  auth-token: jwt,pub-key=old"),
             (
-                clients,
+                client_section,
                 "  experimental-peer-skip-client-san-verification: true",
             ),
             (
                 "client-transport-security:\n  {trusted-ca-file: ca, cert-file: c}\n",
                 "client-cert-auth: true",
             ),
-            (peers, "peer-skip-client-san-verification: true"),
-            (peers, "peer-trusted-ca-file: ''"),
-            (clients, "  listen-metrics-urls: http://0.0.0.0:2381"),
+            (peer_section, "peer-skip-client-san-verification: true"),
+            (peer_section, "peer-trusted-ca-file: ''"),
+            (client_section, "  listen-metrics-urls: http://0.0.0.0:2381"),
             (
                 "peer-transport-security:\n  allowed-hostname: [a]\n",
                 "peer-cert-allowed-cn: [b]",
@@ -168,14 +168,16 @@ mod tests {
             assert_eq!(file.settings, read(well_placed).settings, "{misplaced}");
             assert!(file.warnings[0].starts_with("f.yml, line 3: "));
         }
-        let both = read(
+        let both_misplaced = read(
             "client-transport-security:\n  cert-file: c\ntrusted-ca-file: ca\nclient-cert-auth: true",
         );
         assert!(
-            both.settings.is_specified("trusted-ca-file")
-                && !both.settings.is_specified("client-cert-auth")
+            both_misplaced.settings.is_specified("trusted-ca-file")
+                && !both_misplaced.settings.is_specified("client-cert-auth")
         );
-        let secure = read(&format!("{clients}  listen-client-urls: https://0.0.0.0:1"));
+        let secure = read(&format!(
+            "{client_section}  listen-client-urls: https://0.0.0.0:1"
+        ));
         assert!(secure.settings.is_specified("listen-client-urls"));
     }
 

@@ -113,7 +113,7 @@ fn invalid_setting_error_prefixes_match_etcd() {
 }
 
 #[test]
-fn a_wrong_command_line_exits_with_2() {
+fn an_invalid_command_line_exits_with_code_2() {
     assert_eq!(
         load_error("--nosuch"),
         ("flag provided but not defined: -nosuch".into(), 2)

@@ -24,10 +24,14 @@ fn names_are_unique_and_aliases_have_a_target() {
 }
 
 #[test]
-fn printed_defaults_are_values_of_their_kind() {
+fn defaults_in_the_help_text_are_valid_values() {
     for flag in flags() {
-        let special = flag.default.is_empty() || flag.default == "math.MaxUint32";
-        assert!(special || flag.parse(flag.default).is_ok(), "{}", flag.name);
+        let is_placeholder = flag.default.is_empty() || flag.default == "math.MaxUint32";
+        assert!(
+            is_placeholder || flag.parse(flag.default).is_ok(),
+            "{}",
+            flag.name
+        );
     }
 }
 
@@ -53,8 +57,8 @@ fn every_etcd_flag_exists_with_the_same_default() {
     }
 }
 
-/// Flags whose type does not suggest a valid value other than the default: name, value, and further flags that the
-/// value requires.
+/// Non-default values for flags whose value cannot be derived from their type. Each entry has the flag name, the value,
+/// and any other flags that the value requires.
 const NON_DEFAULT_VALUES: &[(&str, &str, &[&str])] = &[
     ("auth-token", "jwt", &[]),
     (
@@ -160,10 +164,10 @@ fn is_reported_as_ignored(notes: &[Note], flag: &str) -> bool {
 fn a_flag_without_its_prerequisites_is_never_silently_ignored() {
     let (default_config, _) = outcome(&[]);
     for flag in flags().filter(|flag| flag.effect == Effect::Used) {
-        let special = NON_DEFAULT_VALUES
+        let predefined_value = NON_DEFAULT_VALUES
             .iter()
             .find(|(name, ..)| *name == flag.name);
-        let value = special.map_or_else(
+        let value = predefined_value.map_or_else(
             || non_default_value(flag),
             |(_, value, _)| value.to_string(),
         );
@@ -202,14 +206,14 @@ fn flags_and_variables_ignored_for_a_config_file_are_reported() {
 #[test]
 fn a_flag_changes_the_configuration_or_is_reported() {
     for flag in flags() {
-        let special = NON_DEFAULT_VALUES
+        let predefined_value = NON_DEFAULT_VALUES
             .iter()
             .find(|(name, ..)| *name == flag.name);
-        let value = special.map_or_else(
+        let value = predefined_value.map_or_else(
             || non_default_value(flag),
             |(_, value, _)| value.to_string(),
         );
-        let required_flags = special.map_or_else(
+        let required_flags = predefined_value.map_or_else(
             || prerequisites(flag.name),
             |(.., required_flags)| required_flags,
         );
@@ -217,19 +221,19 @@ fn a_flag_changes_the_configuration_or_is_reported() {
         let without_flag = outcome(&args);
         args.push(format!("--{}={value}", flag.name));
         let with_flag = outcome(&args);
-        let ignored = is_reported_as_ignored(&with_flag.1, flag.name);
+        let is_ignored = is_reported_as_ignored(&with_flag.1, flag.name);
         match flag.effect {
             Effect::Used => assert_ne!(with_flag.0, without_flag.0, "{}", flag.name),
             Effect::Ignored(_) => {
                 assert!(
-                    ignored && with_flag.0 == without_flag.0,
+                    is_ignored && with_flag.0 == without_flag.0,
                     "{}: {with_flag:?}",
                     flag.name
                 );
             }
             Effect::Refused(_) => {
                 assert!(
-                    ignored && with_flag.0 != without_flag.0,
+                    is_ignored && with_flag.0 != without_flag.0,
                     "{}: {with_flag:?}",
                     flag.name
                 );

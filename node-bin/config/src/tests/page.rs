@@ -30,7 +30,7 @@ fn page() -> String {
 }
 
 fn section(flag: &Flag) -> String {
-    let help = escaped(flag.help);
+    let help = escape_markdown(flag.help);
     let description = match flag.effect {
         Effect::Used => help,
         Effect::Alias(name) => format!("Deprecated alias for [`--{name}`](#--{name})."),
@@ -38,10 +38,13 @@ fn section(flag: &Flag) -> String {
             format!("Deprecated. Use the `{gate}` [feature gate](#--feature-gates) instead.")
         }
         Effect::Ignored(reason) => {
-            format!("{help}\n\n**No effect in node-bin:** {}.", escaped(reason))
+            format!(
+                "{help}\n\n**No effect in node-bin:** {}.",
+                escape_markdown(reason)
+            )
         }
         Effect::Refused(reason) => {
-            format!("{help}\n\n**Not supported:** {}.", escaped(reason))
+            format!("{help}\n\n**Not supported:** {}.", escape_markdown(reason))
         }
     };
     let default = match flag.unshown.unwrap_or(flag.default) {
@@ -52,9 +55,9 @@ fn section(flag: &Flag) -> String {
 }
 
 /// Converts plain text to Markdown.
-fn escaped(text: &str) -> String {
+fn escape_markdown(text: &str) -> String {
     let line = |line: &str| {
-        let words: Vec<String> = line.split(' ').map(escaped_word).collect();
+        let words: Vec<String> = line.split(' ').map(escape_word).collect();
         words.join(" ")
     };
     let lines: Vec<String> = text.lines().map(line).collect();
@@ -62,7 +65,7 @@ fn escaped(text: &str) -> String {
 }
 
 /// Flags, paths and quoted values become code spans, which also protects them from smart punctuation.
-fn escaped_word(word: &str) -> String {
+fn escape_word(word: &str) -> String {
     let trimmed = word.trim_end_matches(['.', ',', ';', ':']);
     let punctuation = &word[trimmed.len()..];
     let is_quoted = trimmed.starts_with('\'') && trimmed.ends_with('\'');
@@ -80,7 +83,7 @@ fn escaped_word(word: &str) -> String {
 }
 
 #[test]
-fn the_page_is_current() {
+fn the_flags_reference_page_is_up_to_date() {
     let page = page();
     if env::var_os("UPDATE_PAGE").is_some() {
         fs::write(FILE, &page).unwrap();
@@ -92,7 +95,7 @@ fn the_page_is_current() {
 #[test]
 fn text_is_escaped_for_markdown() {
     assert_eq!(
-        escaped("Set --cors to * or 'none'.\nSee <this>."),
+        escape_markdown("Set --cors to * or 'none'.\nSee <this>."),
         "Set `--cors` to `*` or `none`.\nSee \\<this\\>."
     );
 }

@@ -81,9 +81,11 @@ fn client_tls_flags_reach_the_listeners() {
 
 #[test]
 fn a_tls_port_restriction_is_enforced_or_rejected() {
-    let clients = "--listen-client-urls=https://127.0.0.1:1 --advertise-client-urls=https://h:1";
-    let peers = "--listen-peer-urls=https://127.0.0.1:1";
-    for (urls, prefix, name_prefix) in [(clients, "", "client-"), (peers, "peer-", "peer-")] {
+    let client_urls =
+        "--listen-client-urls=https://127.0.0.1:1 --advertise-client-urls=https://h:1";
+    let peer_urls = "--listen-peer-urls=https://127.0.0.1:1";
+    for (urls, prefix, name_prefix) in [(client_urls, "", "client-"), (peer_urls, "peer-", "peer-")]
+    {
         let files = format!("{urls} --{prefix}cert-file=c --{prefix}key-file=k");
         let cert_auth_flags = [
             format!("--{prefix}client-cert-auth"),

@@ -1,8 +1,8 @@
 //! Classifies server failures by the [`Corruption`] they indicate.
 //!
 //! Invariants: classification depends only on error types and files, never on error messages. If a late-mounted volume
-//! or a wrong flag could explain a failure, the member's own files are not considered proof of damage. The matches have
-//! no wildcard arm, so every new error must be classified.
+//! or a wrong flag could explain a failure, the member's own files are not considered proof of corruption. The matches
+//! have no wildcard arm, so every new error must be classified.
 
 use std::{fs, path::Path};
 
@@ -15,7 +15,7 @@ use raft_node::Corruption;
 
 use crate::start::StartError;
 
-/// Returns the damage if a startup failure was caused by the member's data.
+/// Returns the kind of corruption if a startup failure was caused by the member's data.
 pub(super) fn startup_failure(error: &StartError) -> Option<Corruption> {
     use StartError::*;
     match error {
@@ -31,7 +31,7 @@ pub(super) fn startup_failure(error: &StartError) -> Option<Corruption> {
     }
 }
 
-/// Returns the damage if a running member terminated because of its data.
+/// Returns the kind of corruption if a running member terminated because of its data.
 pub(super) fn runtime_failure(member: &RunningMember) -> Option<Corruption> {
     if lost_data::has_marker(&member.config, member.id()) {
         return Some(Corruption::Mismatch);
@@ -73,8 +73,8 @@ mod tests {
 
     use super::*;
 
-    fn config(data: &Path, flags: &[&str]) -> Config {
-        let dir = format!("--data-dir={}", data.display());
+    fn config(data_dir: &Path, flags: &[&str]) -> Config {
+        let dir = format!("--data-dir={}", data_dir.display());
         let config = Config::from_flags(&[&[&*dir], flags].concat()).unwrap();
         fs::create_dir_all(config.snap_dir()).unwrap();
         config
@@ -82,9 +82,9 @@ mod tests {
 
     #[test]
     fn a_wal_is_missing_only_if_the_last_start_had_it_next_to_the_database() {
-        let data = tempfile::tempdir().unwrap();
-        let default_config = config(data.path(), &[]);
-        let separate_wal_config = config(data.path(), &["--wal-dir=/nonexistent/wal"]);
+        let data_dir = tempfile::tempdir().unwrap();
+        let default_config = config(data_dir.path(), &[]);
+        let separate_wal_config = config(data_dir.path(), &["--wal-dir=/nonexistent/wal"]);
         let classify_lost_wal = |config: &Config| {
             let wal_dir = config.wal_dir();
             startup_failure(&StartError::LogLost { index: 9, wal_dir }).unwrap()
@@ -117,8 +117,8 @@ mod tests {
 
     #[test]
     fn a_database_is_missing_only_if_its_volume_is_mounted() {
-        let data = tempfile::tempdir().unwrap();
-        let config = config(data.path(), &[]);
+        let data_dir = tempfile::tempdir().unwrap();
+        let config = config(data_dir.path(), &[]);
         let error = StartError::DatabaseMissing(config.database_path());
         assert_eq!(startup_failure(&error), Some(Corruption::Mismatch));
         fs::write(config.snap_dir().join("1.snap"), "").unwrap();
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_data_marker_is_never_local_proof() {
+    fn a_lost_data_marker_is_always_classified_as_a_mismatch() {
         for marker in ["it started empty", "counts entry 9 as stored here", ""] {
             let error = BootError::Log(DurableLogError::Lost(marker.into()));
             assert_eq!(startup_failure(&error.into()), Some(Corruption::Mismatch));

@@ -58,11 +58,11 @@ pub(super) fn sender(
 struct BackupObserver(Arc<Queue>);
 
 impl EntryObserver for BackupObserver {
-    fn applied(&self, entry: &Entry, outcome: &EntryOutcome) {
+    fn on_applied(&self, entry: &Entry, outcome: &EntryOutcome) {
         self.0.push(entry, outcome);
     }
 
-    fn installed(&self, index: u64) {
+    fn on_snapshot_installed(&self, index: u64) {
         self.0.skip_to(index);
     }
 }
@@ -92,7 +92,7 @@ pub(super) fn spawn(sender: Sender, running: &Running) {
         // a rejection.
         tokio::select! {
             biased;
-            () = gate.unblocked() => sender.run(read_index, stop.clone()).await,
+            () = gate.wait_until_unblocked() => sender.run(read_index, stop.clone()).await,
             () = stop.cancelled() => {}
         }
     });

@@ -52,15 +52,15 @@ pub(crate) fn startup_failed(config: &Config, error: &StartError) {
         return tracing::error!(fatal = true, %dir, %error, "failed to list data directory");
     }
     match error {
-        StartError::Files(files) => tracing::error!(
+        StartError::Files(limit_error) => tracing::error!(
             fatal = true,
-            limit = files.limit,
-            recommended_limit = files.needed,
+            limit = limit_error.limit,
+            recommended_limit = limit_error.needed,
             "file descriptor limit of etcd process is too low; please set higher"
         ),
-        StartError::Listen(listen) => {
+        StartError::Listen(listen_error) => {
             let mut peer_urls = config.listen_peer_urls.iter();
-            if peer_urls.any(|url| url.address() == listen.address) {
+            if peer_urls.any(|url| url.address() == listen_error.address) {
                 tracing::error!(%error, "creating peer listener failed");
             }
             discovery_failed(error);

@@ -11,7 +11,7 @@ pub(crate) struct LaunchOptions {
     pub mode: MembershipMode,
     /// What to do if there is no WAL.
     pub plan: BootPlan,
-    /// The gate of the member that is about to run.
+    /// The readiness gate of the member that is about to run.
     pub gate: Arc<ReadinessGate>,
     pub early_probes: EarlyProbes,
     pub port_zero: PortZero,

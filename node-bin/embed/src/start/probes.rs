@@ -1,6 +1,6 @@
-//! Answers probes while a member opens its database.
+//! Responds to health probes while a member opens its database.
 //!
-//! A kubelet stops its startup probe after the first success. If this process has answered probes before, only the
+//! A kubelet stops its startup probe after the first success. If this process has responded to probes before, only the
 //! liveness probe remains, whose timeout is too short for opening a large database.
 
 use std::{convert::Infallible, future::pending, io, os::fd::AsFd, sync::Arc};
@@ -22,7 +22,7 @@ pub(super) fn serve(
     metrics: &Metrics,
 ) -> impl Future<Output = Infallible> + use<> {
     let stop = CancellationToken::new();
-    let serving = (early_probes == EarlyProbes::Respond).then(|| {
+    let server = (early_probes == EarlyProbes::Respond).then(|| {
         let listeners = ports.listeners.metrics.iter().filter_map(|listener| {
             try_clone_listener(listener).unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot answer probes until the member has started");
@@ -39,8 +39,8 @@ pub(super) fn serve(
     });
     async move {
         let _stop = stop.drop_guard();
-        if let Some(serving) = serving {
-            serving.await;
+        if let Some(server) = server {
+            server.await;
         }
         pending().await
     }

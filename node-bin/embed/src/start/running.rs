@@ -41,9 +41,9 @@ pub(super) fn report_shutdown(
     shutdown_reason: &watch::Sender<Option<ShutdownReason>>,
     reason: ShutdownReason,
 ) {
-    shutdown_reason.send_if_modified(|first| {
-        let is_first = first.is_none();
-        first.get_or_insert(reason);
+    shutdown_reason.send_if_modified(|current| {
+        let is_first = current.is_none();
+        current.get_or_insert(reason);
         is_first
     });
 }
@@ -70,9 +70,9 @@ pub(super) async fn failure_or_removal(
     startup_state: StartupState,
     ready: watch::Receiver<bool>,
 ) -> ShutdownReason {
-    let old_member = async {
+    let old_member_detected = async {
         // A member that is known to be outdated serves no clients, and may still catch up.
-        gate.unblocked().await;
+        gate.wait_until_unblocked().await;
         tokio::select! {
             old_id = bootstrap_guard::watch(member, gate.has_bootstrapped(), startup_state.has_unapplied_requests) => old_id,
             Some(old_id) = early_leader(member, ready), if !member.config.has_members_file() => old_id,
@@ -92,7 +92,7 @@ pub(super) async fn failure_or_removal(
             FatalError::LogLost(reason) => reason,
             other => return ShutdownReason::Fatal(other.to_string()),
         },
-        old_id = old_member, if startup_state.bootstrapped_alone => {
+        old_id = old_member_detected, if startup_state.bootstrapped_alone => {
             format!("this member has lost data: {cause}, but member {old_id} of its cluster is running")
         }
         error = member.transport.critical_error() => {

@@ -166,10 +166,10 @@ impl Running {
     }
 
     fn serve_clients(&self, listeners: Vec<ClientListener>, http_only: Vec<ClientListener>) {
-        let serving = self.clients.clone().serve_clients(listeners, http_only);
+        let server = self.clients.clone().serve_clients(listeners, http_only);
         let shutdown_reason = self.shutdown_reason.clone();
         self.clients.tasks.spawn(async move {
-            if let Err(error) = serving.await {
+            if let Err(error) = server.await {
                 report_shutdown(&shutdown_reason, ShutdownReason::Fatal(error.to_string()));
             }
         });

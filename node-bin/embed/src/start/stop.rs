@@ -86,7 +86,7 @@ impl Running {
                 // two-member cluster, that commit needs this member's acknowledgement, so wait for it with a
                 // linearizable read.
                 if !matches!(
-                    timeout_at(deadline, member.try_linearizable()).await,
+                    timeout_at(deadline, member.try_wait_linearizable()).await,
                     Ok(Ok(()))
                 ) {
                     tracing::warn!(local_member_id = %member.id(), new_leader_member_id = %transferee, "the new leader has not committed an entry yet");
@@ -100,29 +100,29 @@ impl Running {
     /// no voter is connected.
     async fn transfer_to_successor(&self) -> Result<Option<MemberId>, MemberError> {
         let member = &self.member;
-        let mut declined = Vec::new();
-        while let Some(transferee) = member.node.successor(&declined).await {
+        let mut failed_transferees = Vec::new();
+        while let Some(transferee) = member.node.successor(&failed_transferees).await {
             let mut transfer = pin!(async {
                 // If the target fails during the election, another member wins it.
                 let mut leadership = member.node.leadership();
-                let elected = leadership.wait_for(|state| {
+                let other_leader_elected = leadership.wait_for(|state| {
                     !state.is_self && state.leader.is_some_and(|id| id != transferee)
                 });
                 tokio::select! {
                     biased;
                     result = member.move_leader(transferee) => result.map(|()| Some(transferee)),
-                    Ok(state) = elected => Ok(state.leader),
+                    Ok(state) = other_leader_elected => Ok(state.leader),
                 }
             });
             // Raft abandons a transfer after one election timeout, unless the election has already started. The
             // announcement before it can take half as long again.
             match timeout(member.config.election_timeout() * 3 / 2, &mut transfer).await {
-                Err(_) if member.is_leader() => declined.push(transferee),
+                Err(_) if member.is_leader() => failed_transferees.push(transferee),
                 Err(_) => return transfer.await,
                 Ok(result) => return result,
             }
         }
-        match declined.is_empty() {
+        match failed_transferees.is_empty() {
             true => Ok(None),
             false => Err(MemberError::TimeoutLeaderTransfer),
         }

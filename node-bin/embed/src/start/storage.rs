@@ -70,11 +70,17 @@ impl Storage {
         let ids = log.metadata();
 
         let open_started = Instant::now();
-        let checked = check(&config, log, options).await?;
-        let startup_state = checked.startup_state;
+        let checked_files = check_files(&config, log, options).await?;
+        let startup_state = checked_files.startup_state;
         let shutdown_reason = Arc::new(watch::Sender::new(None));
-        let (log, store) =
-            open_store(&config, recorder, &shutdown_reason, checked, restarted).await?;
+        let (log, store) = open_store(
+            &config,
+            recorder,
+            &shutdown_reason,
+            checked_files,
+            restarted,
+        )
+        .await?;
         let reader = store.reader();
         let config =
             version::match_cluster_version(config, reader.cluster_version(), &peers, &remotes)
@@ -111,14 +117,14 @@ impl Storage {
     }
 
     /// Warns if the cluster has recorded other peer URLs for this member than those that it advertises now.
-    pub(super) fn warn_of_changed_peer_urls(&self) {
+    pub(super) fn warn_about_changed_peer_urls(&self) {
         let advertised = url::strings(&self.recovered.config.advertise_peer_urls);
         let membership = self.store.reader().membership();
-        if let Some(recorded) = membership.member(self.recovered.ids.node_id)
-            && recorded.peer_urls != advertised
+        if let Some(recorded_member) = membership.member(self.recovered.ids.node_id)
+            && recorded_member.peer_urls != advertised
         {
             tracing::warn!(
-                "recorded-peer-urls" = recorded.peer_urls.join(","),
+                "recorded-peer-urls" = recorded_member.peer_urls.join(","),
                 "advertised-peer-urls" = advertised.join(","),
                 "this member got a new peer port, at which other members cannot reach it; listen on the recorded URLs \
                  instead of port 0"
@@ -149,7 +155,7 @@ async fn open_log(
 }
 
 /// Checks that the database fits the WAL, and that both still belong to this member's cluster.
-async fn check(
+async fn check_files(
     config: &Arc<Config>,
     log: DurableLog,
     options: &LaunchOptions,
@@ -167,8 +173,9 @@ async fn check(
         options.gate.set_bootstrapped();
     }
     let owned_config = config.clone();
-    let (checked, log) = boot::blocking(move || (store::check(&owned_config, &log), log)).await?;
-    let (stored, stored_member) = checked?;
+    let (check_result, log) =
+        boot::blocking(move || (store::check(&owned_config, &log), log)).await?;
+    let (stored, stored_member) = check_result?;
     let startup_state = StartupState {
         bootstrapped_alone: lost_data::has_bootstrapped_alone(&log),
         // The first entry adds the first member.
@@ -198,7 +205,7 @@ async fn open_store(
     config: &Arc<Config>,
     recorder: &SharedRecorder,
     shutdown_reason: &Arc<watch::Sender<Option<ShutdownReason>>>,
-    checked: CheckedFiles,
+    checked_files: CheckedFiles,
     restarted: bool,
 ) -> Result<(DurableLog, Store), StartError> {
     let config = config.clone();
@@ -206,7 +213,7 @@ async fn open_store(
     let shutdown_reason = shutdown_reason.clone();
     let CheckedFiles {
         mut log, stored, ..
-    } = checked;
+    } = checked_files;
     boot::blocking(move || {
         let store = store::open(
             &config,

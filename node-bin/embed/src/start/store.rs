@@ -104,8 +104,8 @@ pub(super) fn check(
     }
     detect_downgrade(config.highest_version(), membership.cluster_version())?;
     let (membership, applied) = match database_to_install(config, log, stored.applied().0)? {
-        Some((received, metadata)) => (
-            Stored::read(&received)?.membership().clone(),
+        Some((received_path, metadata)) => (
+            Stored::read(&received_path)?.membership().clone(),
             metadata.index,
         ),
         None => (membership, stored.applied().0),
@@ -119,8 +119,8 @@ pub(super) fn check(
 /// Fails if one of the database's two meta pages is invalid. The database would then open at an earlier commit, and the
 /// corruption would look like stale data.
 fn check_meta_pages(path: PathBuf) -> Result<(), OpenError> {
-    let remains = DatabaseFile::open_read_only(&path).and_then(SalvageFile::with_disk);
-    if remains.is_ok_and(|remains| remains.bucket_list_roots().len() == 1) {
+    let salvage_file = DatabaseFile::open_read_only(&path).and_then(SalvageFile::with_disk);
+    if salvage_file.is_ok_and(|file| file.bucket_list_roots().len() == 1) {
         let reason = "a meta page is invalid, and the other one is older than the WAL's snapshot";
         let source = BackendError::Damaged(reason.into());
         return Err(OpenError::Backend { path, source });
@@ -140,7 +140,9 @@ fn database_to_install(
     };
     let database = ReceivedDatabases::new(config.snap_dir())
         .locate_verified(snapshot)
-        .map_err(|(error, damage)| raft_node::StartError::from_snapshot_error(error, damage))?;
+        .map_err(|(error, corruption)| {
+            raft_node::StartError::from_snapshot_error(error, corruption)
+        })?;
     Ok(Some((
         database,
         snapshot.metadata.clone().unwrap_or_default(),
@@ -189,13 +191,13 @@ fn check_exists(config: &Config, snapshot: Option<&Snapshot>) -> Result<(), Star
         return Ok(());
     };
     let path = config.database_path();
-    let received = config.snap_dir().join(SnapDir::file_name(metadata.index));
+    let received_path = config.snap_dir().join(SnapDir::file_name(metadata.index));
     // A file that cannot be examined is reported when it is opened.
     let exists = |path: &PathBuf| match path.metadata() {
         Ok(file) => file.len() > 0,
         Err(error) => error.kind() != io::ErrorKind::NotFound,
     };
-    if [&path, &legacy_store_path(config), &received]
+    if [&path, &legacy_store_path(config), &received_path]
         .into_iter()
         .any(exists)
     {

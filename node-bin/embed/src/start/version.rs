@@ -23,8 +23,8 @@ pub(super) async fn match_cluster_version(
         versions?.cluster()
     });
     let responses = FuturesUnordered::from_iter(requests);
-    let first = responses.filter_map(ready).next().await;
-    if first.max(stored) <= Some(config.server_version.to_minor()) {
+    let remote_version = responses.filter_map(ready).next().await;
+    if remote_version.max(stored) <= Some(config.server_version.to_minor()) {
         return config;
     }
     let mut config = Config::clone(&config);

@@ -50,15 +50,15 @@ fn client_assignments(urls: &[Url], listeners: &[ClientListener]) -> Vec<Assignm
 fn assignments<'a>(
     sockets: impl Iterator<Item = (&'a Url, &'a ListeningSocket)>,
 ) -> Vec<Assignment> {
-    let assigned = sockets.filter(|(url, _)| url.has_port_zero());
-    let assigned = assigned.filter_map(|(url, socket)| match socket {
+    let port_zero_sockets = sockets.filter(|(url, _)| url.has_port_zero());
+    let assignments = port_zero_sockets.filter_map(|(url, socket)| match socket {
         ListeningSocket::Tcp(listener) => Some(Assignment {
             url: url.clone(),
             port: listener.local_addr().ok()?.port(),
         }),
         ListeningSocket::Unix(_) => None,
     });
-    assigned.collect()
+    assignments.collect()
 }
 
 fn replace_all(urls: &mut [Url], assignments: &[Assignment]) {
@@ -69,8 +69,8 @@ fn replace_all(urls: &mut [Url], assignments: &[Assignment]) {
     }
 }
 
-/// Gives a URL with port 0 the port of the same listen URL. An advertised URL may name another host, so it otherwise
-/// gets the port of the first listen URL with its scheme.
+/// Replaces port 0 in a URL with the port assigned to the identical listen URL. An advertised URL may name another
+/// host, so if none is identical, this uses the port of the first listen URL with the same scheme.
 fn replace(url: &Url, assignments: &[Assignment]) -> Option<Url> {
     if !url.has_port_zero() {
         return None;
@@ -113,45 +113,48 @@ mod tests {
         let [PeerListener::Socket(peer)] = &listeners.peers[..] else {
             panic!("expected one peer socket");
         };
-        let peer = port(peer);
+        let peer_port = port(peer);
         assert_eq!(
             strings(&config.listen_peer_urls),
-            [format!("http://127.0.0.1:{peer}")]
+            [format!("http://127.0.0.1:{peer_port}")]
         );
         assert_eq!(
             strings(&config.advertise_peer_urls),
-            [format!("http://m.example:{peer}")]
+            [format!("http://m.example:{peer_port}")]
         );
-        assert_eq!(config.initial_cluster, format!("m=http://m.example:{peer}"));
+        assert_eq!(
+            config.initial_cluster,
+            format!("m=http://m.example:{peer_port}")
+        );
 
-        let shared = listeners
+        let shared_listener = listeners
             .clients
             .iter()
             .find(|listener| listener.is_secure)
             .unwrap();
-        let shared = port(&shared.socket);
-        let plain = listeners
+        let shared_port = port(&shared_listener.socket);
+        let plain_listener = listeners
             .clients
             .iter()
             .find(|listener| !listener.is_secure)
             .unwrap();
-        let plain = port(&plain.socket);
+        let plain_port = port(&plain_listener.socket);
         let listen_urls = [
-            format!("http://127.0.0.1:{shared}"),
-            format!("http://localhost:{plain}"),
-            format!("https://127.0.0.1:{shared}"),
+            format!("http://127.0.0.1:{shared_port}"),
+            format!("http://localhost:{plain_port}"),
+            format!("https://127.0.0.1:{shared_port}"),
         ];
         assert_eq!(strings(&config.listen_client_urls), listen_urls);
         let advertise_urls = [
-            format!("http://localhost:{plain}"),
+            format!("http://localhost:{plain_port}"),
             "http://proxy.example:2379".to_owned(),
-            format!("https://m.example:{shared}"),
+            format!("https://m.example:{shared_port}"),
         ];
         assert_eq!(strings(&config.advertise_client_urls), advertise_urls);
-        let metrics = port(&listeners.metrics[0].socket);
+        let metrics_port = port(&listeners.metrics[0].socket);
         assert_eq!(
             strings(&config.listen_metrics_urls),
-            [format!("http://127.0.0.1:{metrics}")]
+            [format!("http://127.0.0.1:{metrics_port}")]
         );
     }
 }

@@ -175,22 +175,22 @@ impl Offload {
         read: impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static,
     ) -> Result<T, RequestError> {
         let read = Arc::new(read);
-        let short = self
+        let short_read = self
             .disk
             .read_within(SHORT_READ_BYTES, reader, Arc::clone(&read));
-        match short.await {
+        match short_read.await {
             Err(RequestError::Member(MemberError::Apply(ApplyError::Interrupted))) => {}
             outcome => return outcome,
         }
         let disk = self.disk.clone();
         let reader = reader.clone();
         let permits = Arc::clone(&self.long_reads);
-        let long = self.serve(async move {
+        let long_read = self.serve(async move {
             let _permit = acquire_permit.await?;
             let _long_read_permit = permits.acquire().await.map_err(|_| MemberError::Stopped)?;
             disk.read_within(usize::MAX, &reader, read).await
         });
-        long.await?
+        long_read.await?
     }
 }
 
@@ -228,14 +228,14 @@ impl DiskThreads {
         if let Ok(permit) = Arc::clone(&permits).try_acquire_owned() {
             return Ok(start(permit).await?);
         }
-        let waiting = self.runtime.spawn(async move {
+        let queued_task = self.runtime.spawn(async move {
             let permit = timeout(DISK_THREAD_TIMEOUT, permits.acquire_owned());
             let permit = permit
                 .await
                 .map_err(|_| RequestError::Unhealthy(Fault::DiskStalled))?;
             Ok(start(permit.map_err(|_| MemberError::Stopped)?).await?)
         });
-        joined(waiting).await?
+        joined(queued_task).await?
     }
 
     /// Runs `read` until it completes, has scanned `bytes_max` bytes, or this future is dropped.
@@ -316,8 +316,8 @@ mod tests {
                 ..Default::default()
             };
             let index = u64::from(key) + 1;
-            let applied = store.apply(index, 1, &request.encode_to_vec().into());
-            applied.unwrap().outcome.unwrap();
+            let result = store.apply(index, 1, &request.encode_to_vec().into());
+            result.unwrap().outcome.unwrap();
         }
         store.publish().unwrap();
         let range = RangeRequest {
@@ -335,7 +335,7 @@ mod tests {
         let (started_tx, started_rx) = mpsc::channel();
         let (finished_tx, finished_rx) = mpsc::channel();
         let reader = store.reader();
-        let reading = offload.read(&reader, move |reader| {
+        let read = offload.read(&reader, move |reader| {
             started_tx.send(()).unwrap();
             let outcome = loop {
                 if let Err(error) = reader.range(&range) {
@@ -354,7 +354,7 @@ mod tests {
             }
         };
         tokio::select! {
-            _ = reading => panic!("it ended by itself"),
+            _ = read => panic!("it ended by itself"),
             () = second_run => {}
         }
         for _ in 0..2 {
@@ -373,7 +373,7 @@ mod tests {
         let (release_tx, release_rx) = mpsc::channel::<()>();
         let release_rx = Arc::new(parking_lot::Mutex::new(release_rx));
         let reader = large.reader();
-        let long = || {
+        let long_read = || {
             let running_tx = running_tx.clone();
             let release_rx = Arc::clone(&release_rx);
             let range = large_range.clone();
@@ -385,8 +385,8 @@ mod tests {
                 Ok(response.count)
             })
         };
-        let long_reads = join_all((0..permits + 2).map(|_| long()));
-        let short = async {
+        let long_reads = join_all((0..permits + 2).map(|_| long_read()));
+        let short_read = async {
             while running_rx.try_recv().is_err() {
                 tokio::task::yield_now().await;
             }
@@ -397,7 +397,7 @@ mod tests {
             assert!(running_rx.try_iter().count() < permits);
             drop(release_tx);
         };
-        let (counts, ()) = tokio::join!(long_reads, short);
+        let (counts, ()) = tokio::join!(long_reads, short_read);
         assert!(counts.iter().all(|count| *count == Ok(4)));
     }
 
@@ -452,14 +452,14 @@ mod tests {
         let offload = Offload::start().unwrap();
         let (store, range) = store(2 * SHORT_READ_BYTES);
         let reader = store.reader();
-        let long = || {
+        let long_read = || {
             let range = range.clone();
             Box::pin(offload.read(&reader, move |reader| Ok(reader.range(&range)?.count)))
         };
         let poll_time = Duration::from_millis(50);
         let permits = offload.long_reads.available_permits();
         let held_permits = offload.long_reads.acquire_many(permits as u32).await;
-        let mut paused_long: Vec<_> = (0..permits).map(|_| long()).collect();
+        let mut paused_long: Vec<_> = (0..permits).map(|_| long_read()).collect();
         assert!(
             timeout(poll_time, join_all(&mut paused_long))
                 .await
@@ -470,11 +470,11 @@ mod tests {
             held_permits,
             offload.disk.permits.acquire_many(threads as u32).await,
         );
-        let short = |_| Box::pin(offload.disk().try_run(|| ()));
-        let mut paused_short: Vec<_> = (0..threads).map(short).collect();
+        let short_read = |_| Box::pin(offload.disk().try_run(|| ()));
+        let mut paused_short: Vec<_> = (0..threads).map(short_read).collect();
         let _ = timeout(poll_time, join_all(&mut paused_short)).await;
         drop(held_permits);
-        assert_eq!(timeout(DEADLINE, long()).await, Ok(Ok(4)));
+        assert_eq!(timeout(DEADLINE, long_read()).await, Ok(Ok(4)));
     }
 
     #[cfg(target_os = "linux")]
@@ -500,9 +500,9 @@ mod tests {
     #[tokio::test]
     async fn a_panic_fails_only_its_request() {
         let offload = Offload::start().unwrap();
-        let failed = offload.compute(|| panic!("on purpose")).await;
+        let result = offload.compute(|| panic!("on purpose")).await;
         let text = "etcdserver: the request handler panicked".into();
-        assert_eq!(failed, Err::<(), _>(MemberError::Other(text)));
+        assert_eq!(result, Err::<(), _>(MemberError::Other(text)));
         let test_thread = thread::current().id();
         let offload_thread = offload.serve(async { thread::current().id() }).await;
         assert_ne!(offload_thread, Ok(test_thread));

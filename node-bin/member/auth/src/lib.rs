@@ -60,13 +60,13 @@ impl Tokens {
         })
     }
 
-    /// Adds or revokes tokens after an entry is applied. `duty` is the follow-up action that the store requested for
-    /// the entry, and is ignored if it does not concern tokens.
-    pub fn apply(&self, duty: &SideEffect) {
+    /// Adds or revokes tokens after an entry is applied. `side_effect` is the follow-up action that the store requested
+    /// for the entry, and is ignored if it does not concern tokens.
+    pub fn apply(&self, side_effect: &SideEffect) {
         let Tokens::Simple(tokens) = self else {
             return;
         };
-        match duty {
+        match side_effect {
             SideEffect::RememberToken { token, username } => {
                 tokens.add(token.clone(), username.clone(), Instant::now());
             }

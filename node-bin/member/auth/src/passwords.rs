@@ -48,9 +48,14 @@ impl Passwords {
         }
     }
 
-    /// Whether `stored` is the hash of this password.
-    pub async fn matches(&self, offload: &Offload, stored: Bytes, password: Bytes) -> Result<bool> {
-        self.run(offload, move || password::matches(&stored, &password))
+    /// Whether `stored_hash` is the hash of this password.
+    pub async fn matches(
+        &self,
+        offload: &Offload,
+        stored_hash: Bytes,
+        password: Bytes,
+    ) -> Result<bool> {
+        self.run(offload, move || password::matches(&stored_hash, &password))
             .await
     }
 
@@ -59,12 +64,12 @@ impl Passwords {
         offload: &Offload,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T> {
-        let waiting = self.waiting.try_acquire();
-        let waiting = waiting.map_err(|_| MemberError::TooManyRequests)?;
+        let queue_slot = self.waiting.try_acquire();
+        let queue_slot = queue_slot.map_err(|_| MemberError::TooManyRequests)?;
         let permit = Arc::clone(&self.permits).acquire_owned();
         let permit = tokio::time::timeout(self.timeout, permit).await;
         let permit = permit.map_err(|_| MemberError::TooManyRequests)?;
-        drop(waiting);
+        drop(queue_slot);
         let work_with_permit = move || {
             let _permit = permit;
             work()
@@ -91,16 +96,17 @@ mod tests {
             hashed,
             passwords.hash(&offload, "secret".into()).await.unwrap()
         );
-        let stored = Bytes::from(STANDARD.decode(hashed).unwrap());
-        let matches =
-            |password: &'static str| passwords.matches(&offload, stored.clone(), password.into());
+        let stored_hash = Bytes::from(STANDARD.decode(hashed).unwrap());
+        let matches = |password: &'static str| {
+            passwords.matches(&offload, stored_hash.clone(), password.into())
+        };
         assert_eq!(
             (matches("secret").await, matches("x").await),
             (Ok(true), Ok(false))
         );
-        let long = passwords.hash(&offload, vec![b'x'; 73].into()).await;
+        let too_long_result = passwords.hash(&offload, vec![b'x'; 73].into()).await;
         let text = "bcrypt: password length exceeds 72 bytes";
-        assert_eq!(long, Err(MemberError::Other(text.into())));
+        assert_eq!(too_long_result, Err(MemberError::Other(text.into())));
     }
 
     #[tokio::test]
@@ -134,13 +140,13 @@ mod tests {
             let passwords = Arc::clone(&passwords);
             tokio::spawn(async move { passwords.hash(&offload, "x".into()).await })
         };
-        let waiting: Vec<_> = (0..WAITING_MAX).map(wait).collect();
+        let waiters: Vec<_> = (0..WAITING_MAX).map(wait).collect();
         while passwords.waiting.available_permits() > 0 {
             tokio::task::yield_now().await;
         }
         let rejection = Err(MemberError::TooManyRequests);
         assert_eq!(passwords.hash(&offload, "x".into()).await, rejection);
-        for waiter in waiting {
+        for waiter in waiters {
             assert_eq!(waiter.await.unwrap(), rejection);
         }
         drop(all_permits);

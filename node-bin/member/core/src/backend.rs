@@ -155,7 +155,7 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
     /// Like [`linearizable`](Self::linearizable), but returns a fully typed error.
     #[doc(hidden)]
     #[expect(clippy::disallowed_methods, reason = "for backends of other crates")]
-    fn try_linearizable(&self) -> impl Future<Output = Result<(), RequestError>> + Send {
+    fn try_wait_linearizable(&self) -> impl Future<Output = Result<(), RequestError>> + Send {
         with_typed_error(self.linearizable())
     }
 
@@ -324,7 +324,7 @@ async fn simple_token_user(
         // The client received the token after the login entry was committed, so a linearizable read waits for that
         // entry. The read also bounds the wait if the index in the token is forged. Upstream etcd, by contrast, waits
         // until the client gives up.
-        Box::pin(backend.try_linearizable()).await?;
+        Box::pin(backend.try_wait_linearizable()).await?;
     }
     Ok(user().ok_or(ApplyError::InvalidAuthToken)?)
 }

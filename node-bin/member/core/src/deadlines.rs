@@ -132,8 +132,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_ticker_runs_only_for_a_while_after_a_request() {
         let deadlines = Deadlines::default();
-        let is_ticking_after = async |time| {
-            sleep(time).await;
+        let is_ticking_after = async |delay| {
+            sleep(delay).await;
             deadlines.is_ticking.load(SeqCst)
         };
         let requests = async {

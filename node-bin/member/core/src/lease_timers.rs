@@ -155,11 +155,11 @@ impl LeaseTimers {
         let _ = self.term.subscribe().wait_for(Option::is_some).await;
     }
 
-    /// Records that this member was the leader of `term` at time `at`.
-    pub(super) fn confirm(&self, term: u64, at: Instant) {
+    /// Records that this member was the leader of `term` at `confirmed_at`.
+    pub(super) fn confirm(&self, term: u64, confirmed_at: Instant) {
         let mut state = self.state.lock();
         if state.lessor.term() == Some(term) {
-            state.confirmed_at = state.confirmed_at.max(Some(at));
+            state.confirmed_at = state.confirmed_at.max(Some(confirmed_at));
             state.clock.record_contact(Instant::now());
         }
     }
@@ -167,7 +167,7 @@ impl LeaseTimers {
     /// Whether leadership in the current term was confirmed less than `max_age` ago.
     pub(super) fn is_confirmed(&self, max_age: Duration) -> bool {
         let confirmed_at = self.state.lock().confirmed_at;
-        confirmed_at.is_some_and(|at| at.elapsed() < max_age)
+        confirmed_at.is_some_and(|confirmed_at| confirmed_at.elapsed() < max_age)
     }
 
     /// Waits until this member is the leader and at least one lease exists.

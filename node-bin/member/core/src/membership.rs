@@ -133,8 +133,8 @@ impl RunningMember {
         if !member.is_learner {
             return Err(kvstore::ApplyError::MemberNotLearner.into());
         }
-        rules::is_learner_ready(&self.node.current_progress().await, self.id(), id)?;
-        self.check_reconfig(rules::may_promote)?;
+        rules::check_learner_ready(&self.node.current_progress().await, self.id(), id)?;
+        self.check_reconfig(rules::check_can_promote)?;
         self.configure(ConfChangeType::AddNode, id, json::promotion(id))
             .await
     }
@@ -162,7 +162,7 @@ impl MembershipBackend for RunningMember {
         peer_urls: Vec<Url>,
         is_learner: bool,
     ) -> Result<(Member, Vec<Member>), RequestError> {
-        self.check_reconfig(|voters| rules::may_add(voters, is_learner))?;
+        self.check_reconfig(|voters| rules::check_can_add(voters, is_learner))?;
         let peer_urls: Vec<String> = peer_urls.iter().map(ToString::to_string).collect();
         let now = SystemTime::now()
             .duration_since(UNIX_EPOCH)
@@ -190,7 +190,7 @@ impl MembershipBackend for RunningMember {
             .member(id)
             .is_some_and(|member| member.is_learner);
         rules::check_voter_remains(&self.voters(), id)?;
-        self.check_reconfig(|voters| rules::may_remove(voters, self.id(), id, is_learner))?;
+        self.check_reconfig(|voters| rules::check_can_remove(voters, self.id(), id, is_learner))?;
         self.configure(ConfChangeType::RemoveNode, id, Vec::new())
             .await
     }

@@ -157,7 +157,7 @@ impl PeerState for RunningMember {
     }
 
     async fn hash_kv(&self, revision: i64) -> Result<HashKv, String> {
-        let hashed = self.offload.read(&self.reader, move |reader| {
+        let hash_result = self.offload.read(&self.reader, move |reader| {
             let (hash, current) = reader.hash_kv(revision)?;
             let hash_revision = if revision == 0 { current } else { revision };
             Ok(HashKv {
@@ -167,6 +167,6 @@ impl PeerState for RunningMember {
                 hash_revision,
             })
         });
-        hashed.await.map_err(|error| error.to_string())
+        hash_result.await.map_err(|error| error.to_string())
     }
 }

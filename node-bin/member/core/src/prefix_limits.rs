@@ -87,11 +87,12 @@ impl PrefixLimits {
             return Ok(());
         }
         // The key may have been created by an entry that this member has not applied yet.
-        backend.try_linearizable().await?;
-        self.charge(backend.reader(), &puts).map_or(Ok(()), |full| {
-            full.rejections.increment(1);
-            Err(ApplyError::NoSpace.into())
-        })
+        backend.try_wait_linearizable().await?;
+        self.charge(backend.reader(), &puts)
+            .map_or(Ok(()), |exceeded_limit| {
+                exceeded_limit.rejections.increment(1);
+                Err(ApplyError::NoSpace.into())
+            })
     }
 
     /// Adds the growth caused by the puts to their prefixes' usage. If a put would create a key under a full prefix,
@@ -126,7 +127,7 @@ impl PrefixLimits {
         loop {
             let started = Instant::now();
             for limit in &self.0 {
-                let counted = limit.bytes.load(Relaxed);
+                let previous_estimate = limit.bytes.load(Relaxed);
                 let prefix = limit.prefix.clone().into_bytes();
                 let sum = backend.offload().read(backend.reader(), move |reader| {
                     let mut sum = 0;
@@ -137,8 +138,11 @@ impl PrefixLimits {
                 });
                 // On failure, keep the previous estimate, which continues to grow.
                 if let Ok(sum) = sum.await {
-                    // Atomically replace `counted` with `sum`, preserving any growth admitted in the meantime.
-                    limit.bytes.fetch_add(sum.wrapping_sub(counted), Relaxed);
+                    // Atomically replace `previous_estimate` with `sum`, preserving any growth admitted in the
+                    // meantime.
+                    limit
+                        .bytes
+                        .fetch_add(sum.wrapping_sub(previous_estimate), Relaxed);
                     limit.gauge.set(sum as f64);
                 }
             }

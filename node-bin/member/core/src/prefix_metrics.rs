@@ -75,7 +75,7 @@ impl PrefixMetrics {
             for series in &self.0 {
                 let prefix = Arc::clone(&series.prefix);
                 // Time only the scan. Counting the wait for a thread would make the gauges stale under overload.
-                let measured = backend.offload().read(backend.reader(), move |reader| {
+                let measurement = backend.offload().read(backend.reader(), move |reader| {
                     let started = Instant::now();
                     Ok((
                         usage::report_store(reader, &prefix, 0)?.total,
@@ -83,7 +83,7 @@ impl PrefixMetrics {
                     ))
                 });
                 // On failure, keep the previous values.
-                if let Ok((Some(sizes), elapsed)) = measured.await {
+                if let Ok((Some(sizes), elapsed)) = measurement.await {
                     series.publish(sizes);
                     scan_time += elapsed;
                 }

@@ -61,7 +61,7 @@ impl ReadinessGate {
     }
 
     /// Waits until the member has been admitted.
-    pub async fn admitted(&self) {
+    pub async fn wait_until_admitted(&self) {
         // Cannot fail: `self` holds the sender.
         let _ = self
             .admission
@@ -71,7 +71,7 @@ impl ReadinessGate {
     }
 
     /// Waits until no peer objects to the member, which may be before it has a leader.
-    pub async fn unblocked(&self) {
+    pub async fn wait_until_unblocked(&self) {
         self.when_unblocked(|| ()).await;
     }
 
@@ -84,7 +84,7 @@ impl ReadinessGate {
     /// Runs `action` while the state is locked, so that whoever blocks the gate next sees its effect.
     async fn when_unblocked(&self, action: impl FnOnce()) {
         let mut admission = self.admission.subscribe();
-        let _locked = admission
+        let _guard = admission
             .wait_for(|state| !matches!(state, Admission::Blocked(_)))
             .await;
         action();

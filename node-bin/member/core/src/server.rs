@@ -92,7 +92,7 @@ impl RunningMember {
         data: Bytes,
         is_urgent: bool,
     ) -> Result<Response, RequestError> {
-        self.may_propose(data.len(), is_urgent)?;
+        self.check_proposal(data.len(), is_urgent)?;
         self.await_proposal(|| self.node.propose_on_full_disk(id, data))
             .await
     }
@@ -100,17 +100,17 @@ impl RunningMember {
     /// Like [`submit`](RunningMember::submit), for decisions that only the leader of `term` may make: in a later term
     /// the entry is not applied.
     pub async fn submit_in_term(&self, id: u64, data: Bytes, term: u64) -> ProposalResult {
-        self.may_propose(data.len(), true)?;
+        self.check_proposal(data.len(), true)?;
         let propose = || self.node.propose_in_term(id, data, term);
         Ok(self.await_proposal(propose).await?)
     }
 
     /// Checks that a proposal of `bytes` may be made now.
-    fn may_propose(&self, bytes: usize, is_urgent: bool) -> Result<()> {
+    fn check_proposal(&self, bytes: usize, is_urgent: bool) -> Result<()> {
         let status = self.node.status();
         let max_bytes = self.config.max_request_bytes;
         let check = if is_urgent {
-            limits::may_propose_urgent
+            limits::check_urgent_proposal
         } else {
             limits::may_propose
         };
@@ -171,21 +171,21 @@ impl RunningMember {
             return RequestError::Unhealthy(fault);
         }
         let elapsed = started.elapsed();
-        let connected = |id: MemberId| {
+        let is_connected = |id: MemberId| {
             id == self.id()
                 || self
                     .transport
                     .active_since(id)
-                    .is_some_and(|active| active.elapsed() >= elapsed)
+                    .is_some_and(|active_since| active_since.elapsed() >= elapsed)
         };
         let status = self.node.status();
         let connected_since_start = match status.leader {
             None => true,
-            Some(leader) if leader != self.id() => connected(leader),
+            Some(leader) if leader != self.id() => is_connected(leader),
             Some(_) => {
                 let members = self.reader.members();
                 let voters: Vec<_> = members.iter().filter(|member| !member.is_learner).collect();
-                voters.iter().filter(|voter| connected(voter.id)).count() > voters.len() / 2
+                voters.iter().filter(|voter| is_connected(voter.id)).count() > voters.len() / 2
             }
         };
         RequestError::Member(timeouts::error(
@@ -286,10 +286,10 @@ impl ServerBackend for RunningMember {
     }
 
     async fn linearizable(&self) -> Result<()> {
-        Ok(self.try_linearizable().await?)
+        Ok(self.try_wait_linearizable().await?)
     }
 
-    async fn try_linearizable(&self) -> Result<(), RequestError> {
+    async fn try_wait_linearizable(&self) -> Result<(), RequestError> {
         let started = Instant::now();
         match self
             .with_request_timeout(started, pin!(self.node.read_index()))

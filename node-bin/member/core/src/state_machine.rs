@@ -65,10 +65,10 @@ pub struct StateMachineOptions {
 #[doc(hidden)]
 pub trait EntryObserver: Send + Sync {
     /// Called after the store has applied `entry`.
-    fn applied(&self, entry: &Entry, outcome: &EntryOutcome);
+    fn on_applied(&self, entry: &Entry, outcome: &EntryOutcome);
 
     /// Called after a snapshot has replaced the state. The next entry follows `index`.
-    fn installed(&self, index: u64);
+    fn on_snapshot_installed(&self, index: u64);
 }
 
 /// The store as raft's state machine.
@@ -132,7 +132,7 @@ impl KvStateMachine {
 
     fn observe(&self, entry: &Entry, is_replayed: bool) {
         if !is_replayed && let Some(observer) = &self.observer {
-            observer.applied(entry, self.store.outcome());
+            observer.on_applied(entry, self.store.outcome());
         }
     }
 
@@ -195,7 +195,7 @@ impl KvStateMachine {
         }
     }
 
-    fn membership_changed(&mut self, event: &MembershipEvent) {
+    fn on_membership_changed(&mut self, event: &MembershipEvent) {
         match event {
             MembershipEvent::Added { id, urls, learner } => {
                 tracing::info!(
@@ -265,16 +265,18 @@ impl StateMachine for KvStateMachine {
         match applied.duty {
             None => {}
             // Do this before the entry is reported as applied, which is when the client receives its token.
-            Some(duty @ (SideEffect::RememberToken { .. } | SideEffect::ForgetTokens(_))) => {
-                self.tokens.apply(&duty);
+            Some(
+                side_effect @ (SideEffect::RememberToken { .. } | SideEffect::ForgetTokens(_)),
+            ) => {
+                self.tokens.apply(&side_effect);
             }
-            Some(duty) => {
-                if let SideEffect::ClusterVersion { current, .. } = duty
+            Some(side_effect) => {
+                if let SideEffect::ClusterVersion { current, .. } = side_effect
                     && let Err(error) = check_version(self.options.version, Some(current))
                 {
                     stop_applying(error);
                 }
-                self.enqueue_followup(Followup::Duty(duty));
+                self.enqueue_followup(Followup::Duty(side_effect));
             }
         }
         self.log.applied(
@@ -297,7 +299,7 @@ impl StateMachine for KvStateMachine {
         let is_replayed = entry.index <= self.store.applied().0;
         let verdict = self.store.conf_change(entry.index, change);
         match &verdict {
-            Ok(event) => self.membership_changed(event),
+            Ok(event) => self.on_membership_changed(event),
             // Other members may have handled this entry differently. etcd also stops here.
             Err(error @ MembershipError::Malformed(_)) => stop_applying(error),
             Err(error) => {
@@ -388,7 +390,7 @@ impl StateMachine for KvStateMachine {
             return Err(install_error(&error));
         }
         if let Some(observer) = &self.observer {
-            observer.installed(metadata.index);
+            observer.on_snapshot_installed(metadata.index);
         }
         self.databases.release(metadata.index);
         self.tokens.revoke_all();

@@ -77,7 +77,7 @@ fn fixture(capacity: usize) -> Fixture {
     }
 }
 
-fn encoded(request: InternalRaftRequest) -> Bytes {
+fn encode_request(request: InternalRaftRequest) -> Bytes {
     let id = 7;
     let header = Some(request::header(id));
     InternalRaftRequest { header, ..request }
@@ -86,7 +86,7 @@ fn encoded(request: InternalRaftRequest) -> Bytes {
 }
 
 fn version_entry(version: &str) -> Bytes {
-    encoded(internal!(
+    encode_request(internal!(
         cluster_version_set = ClusterVersionSetRequest {
             ver: version.into(),
         }
@@ -135,7 +135,7 @@ async fn leases_have_timers_while_this_member_leads() {
     let mut fixture = fixture(3);
     let grant = |id| internal!(lease_grant = LeaseGrantRequest { id, ttl: 100 - id });
     let apply = |fixture: &mut Fixture, request| {
-        let entry = fixture.entry(encoded(request));
+        let entry = fixture.entry(encode_request(request));
         fixture
             .state_machine
             .apply(entry)
@@ -184,18 +184,18 @@ async fn a_cluster_version_newer_than_the_server_version_is_fatal() {
 async fn installing_a_snapshot_with_a_newer_cluster_version_fails() {
     let mut fixture = fixture(3);
     fixture.set_version("3.6.0");
-    let mut newer = Store::open_on(
+    let mut newer_store = Store::open_on(
         StoreConfig::new("unused"),
         Arc::new(MemoryBackend::default()),
     )
     .expect("open");
-    newer.apply(1, 1, &Bytes::new()).expect("apply");
+    newer_store.apply(1, 1, &Bytes::new()).expect("apply");
     let index = 2;
-    newer
+    newer_store
         .apply(index, 1, &version_entry("3.7.0"))
         .expect("apply");
-    newer.flush().expect("flush");
-    let image = newer.image().expect("image");
+    newer_store.flush().expect("flush");
+    let image = newer_store.image().expect("image");
     let path = fixture.dir.path().join(SnapDir::file_name(index));
     image
         .write_to(&mut File::create(path).expect("create"))

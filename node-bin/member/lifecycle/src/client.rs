@@ -175,24 +175,24 @@ impl ClusterClient {
             let list = join::fetch_cluster(&self.peers, &url, self.dial_timeout).await?;
             (list.id == cluster).then_some((url, list.members))
         };
-        let mut all = BTreeMap::new();
+        let mut members_by_id = BTreeMap::new();
         let mut sources = Vec::new();
         let mut queried = BTreeSet::new();
-        let mut next = urls;
+        let mut next_urls = urls;
         for _ in 0..2 {
-            next.retain(|url| queried.insert(url.clone()));
-            let queries: Vec<_> = take(&mut next).into_iter().map(query).collect();
+            next_urls.retain(|url| queried.insert(url.clone()));
+            let queries: Vec<_> = take(&mut next_urls).into_iter().map(query).collect();
             for (url, members) in join_all(queries).await.into_iter().flatten() {
                 sources.push(url);
                 for member in members {
-                    next.extend(member.peer_urls.clone());
-                    if has_started(&member) || !all.contains_key(&member.id) {
-                        all.insert(member.id, member);
+                    next_urls.extend(member.peer_urls.clone());
+                    if has_started(&member) || !members_by_id.contains_key(&member.id) {
+                        members_by_id.insert(member.id, member);
                     }
                 }
             }
         }
-        (all.into_values().collect(), sources)
+        (members_by_id.into_values().collect(), sources)
     }
 
     /// Filters `members` down to those that have a WAL and respond, because startup would otherwise wait for each
@@ -385,11 +385,12 @@ impl ClusterClient {
         let mut config = node_client::Config::new("");
         config.endpoints = vec![url.into()];
         config.tls = self.settings.tls.clone();
-        let flags = InitialCluster::parse(&self.config.initial_cluster).unwrap_or_default();
+        let initial_cluster =
+            InitialCluster::parse(&self.config.initial_cluster).unwrap_or_default();
         let is_trusted = may_send_password(
             url,
             config.tls.trusted_ca_file.is_some(),
-            &flags.remote_urls(""),
+            &initial_cluster.remote_urls(""),
         );
         if is_trusted {
             config.user = read_user(&self.settings).map_err(|error| make_error(true, &error))?;
@@ -418,10 +419,10 @@ impl ClusterClient {
 
 /// Whether the error is an authentication or authorization failure. etcd's API identifies errors by their message.
 fn is_auth_error(error: &Error) -> bool {
-    let known =
-        [ApplyError::UserEmpty, ApplyError::PermissionDenied].map(|known| known.to_string());
+    let auth_errors = [ApplyError::UserEmpty, ApplyError::PermissionDenied]
+        .map(|auth_error| auth_error.to_string());
     matches!(error, Error::Login(_))
-        || matches!(error, Error::Status { message, .. } if known.contains(message))
+        || matches!(error, Error::Status { message, .. } if auth_errors.contains(message))
 }
 
 /// Whether the password may be sent to `url`. `has_ca` is true if TLS is verified against a CA from the flags. The

@@ -93,11 +93,11 @@ pub(super) type FileIdentity = (PathBuf, Option<[u64; 4]>);
 /// The identities of the member's files, and that of the record file.
 pub(super) type Identities = (Vec<FileIdentity>, FileIdentity);
 
-/// Whether this is a database or a WAL segment whose inode is not among the `earlier` files.
-pub(super) fn is_new_data_file(file: &FileIdentity, earlier: &[FileIdentity]) -> bool {
+/// Whether this is a database or a WAL segment whose inode is not among `earlier_files`.
+pub(super) fn is_new_data_file(file: &FileIdentity, earlier_files: &[FileIdentity]) -> bool {
     let inode = |(_, stat): &FileIdentity| stat.map(|[device, inode, ..]| (device, inode));
     let has_data = file.0.ends_with("snap/db") || file.0.extension() == Some("wal".as_ref());
-    has_data && earlier.iter().all(|old| inode(old) != inode(file))
+    has_data && earlier_files.iter().all(|old| inode(old) != inode(file))
 }
 
 /// The listed URLs at which a starting member has seen another cluster serve, each with that cluster's ID.
@@ -138,8 +138,8 @@ impl DataDir {
         &self,
         work: impl FnOnce(&DataDir) -> Result<T, HealError> + Send + 'static,
     ) -> Result<T, HealError> {
-        let files = self.clone();
-        let result = spawn_blocking(move || work(&files)).await;
+        let data_dir = self.clone();
+        let result = spawn_blocking(move || work(&data_dir)).await;
         result.map_err(|panic| file_error("change", &self.data_dir)(io::Error::other(panic)))?
     }
 
@@ -158,19 +158,19 @@ impl DataDir {
 
     /// Returns the IDs stored in the old WAL, if any part of it is readable.
     pub(super) fn wal_metadata(&self) -> Result<Option<Metadata>, HealError> {
-        let log = wal::salvage::owner(&RealDisk, &self.wal_dir);
-        log.map_err(|error| file_error("read", &self.wal_dir)(io::Error::other(error)))
+        let metadata = wal::salvage::owner(&RealDisk, &self.wal_dir);
+        metadata.map_err(|error| file_error("read", &self.wal_dir)(io::Error::other(error)))
     }
 
     /// Returns the identities of the member's files and of the record file, which are used to detect changes.
     pub(super) fn identity(&self) -> Result<Identities, HealError> {
-        let mut log = RealDisk.list(&self.wal_dir).unwrap_or_default();
-        log.retain(|name| is_wal_file(name));
-        let log = log.iter().map(|name| self.wal_dir.join(name));
+        let mut wal_names = RealDisk.list(&self.wal_dir).unwrap_or_default();
+        wal_names.retain(|name| is_wal_file(name));
+        let wal_paths = wal_names.iter().map(|name| self.wal_dir.join(name));
         let stat = |file: fs::Metadata| [file.dev(), file.ino(), file.len(), file.mtime() as u64];
         let identify = |path: PathBuf| (path.clone(), path.metadata().ok().map(stat));
-        let files = log.chain(list_files_recursively(&self.member_dir));
-        Ok((files.map(identify).collect(), identify(self.record_path())))
+        let paths = wal_paths.chain(list_files_recursively(&self.member_dir));
+        Ok((paths.map(identify).collect(), identify(self.record_path())))
     }
 
     pub(super) fn unfinished_record(&self) -> Result<Option<HealingRecord>, HealError> {
@@ -186,8 +186,8 @@ impl DataDir {
         let Some(record) = self.unfinished_record()?.filter(|record| record.is_moved) else {
             return Ok(None);
         };
-        let is_learner = |log: Metadata| {
-            (log.cluster_id.0, Some(log.node_id.0)) == (record.cluster_id, record.new_id)
+        let is_learner = |metadata: Metadata| {
+            (metadata.cluster_id.0, Some(metadata.node_id.0)) == (record.cluster_id, record.new_id)
         };
         match expected_cluster.is_none_or(|id| id.0 == record.cluster_id)
             && self.wal_metadata()?.is_none_or(is_learner)
@@ -197,23 +197,23 @@ impl DataDir {
         }
     }
 
-    /// Moves the `old` files aside, and saves the record. The new database needs `database_bytes` bytes.
+    /// Moves `old_files` aside, and saves the record. The new database needs `database_bytes` bytes.
     pub(super) fn start_healing(
         &self,
         mut record: HealingRecord,
         database_bytes: u64,
-        old: &[FileIdentity],
+        old_files: &[FileIdentity],
     ) -> Result<HealingRecord, HealError> {
         self.check_free_space(database_bytes)?;
         match self.unfinished_record()? {
             // The member being replaced may be a learner that an earlier attempt added in place of a voter. In that
             // case, its replacement must still be promoted.
-            Some(earlier) => record.stays_learner &= earlier.stays_learner,
+            Some(earlier_record) => record.stays_learner &= earlier_record.stays_learner,
             // Save the record first, so that the cluster ID survives while the WAL is moved.
             None => save(&self.record_path(), &record)?,
         }
         // Check the files again, because a volume may have been mounted while the record was being synced.
-        if self.identity()?.0 != old {
+        if self.identity()?.0 != old_files {
             let cause = io::Error::other(
                 "the member's files changed in the meantime; start the member again",
             );
@@ -232,11 +232,11 @@ impl DataDir {
         &self,
         record: HealingRecord,
         is_healing: bool,
-        old: &[FileIdentity],
+        old_files: &[FileIdentity],
     ) -> Result<(), HealError> {
         self.check_free_space(0)?;
         save(&self.record_path(), &record)?;
-        let record = self.start_healing(record, 0, old)?;
+        let record = self.start_healing(record, 0, old_files)?;
         if is_healing {
             self.save(&record)
         } else {
@@ -253,7 +253,7 @@ impl DataDir {
         };
         let owner = self
             .wal_metadata()?
-            .map(|log| (log.cluster_id.0, log.node_id.0));
+            .map(|metadata| (metadata.cluster_id.0, metadata.node_id.0));
         Ok(owner == Some((record.cluster_id, record.old_id)))
     }
 
@@ -261,8 +261,8 @@ impl DataDir {
     /// restore.
     pub(super) fn clear_for_bootstrap(&self) -> Result<(), HealError> {
         self.move_aside(unix_now())?;
-        let inner = RealDisk.list(&self.member_dir).unwrap_or_default();
-        for name in inner {
+        let child_names = RealDisk.list(&self.member_dir).unwrap_or_default();
+        for name in child_names {
             // This fails for a mount point, which does not get in the way of a plain bootstrap.
             let _ = fs::remove_dir(self.member_dir.join(name));
         }
@@ -329,13 +329,15 @@ impl DataDir {
             .create_dir(dir)
             .map_err(file_error("create", dir))?;
         let device = fs::metadata(dir).map_err(file_error("read", dir))?.dev();
-        let inner = [self.member_dir.clone(), self.member_dir.join("snap")].into_iter();
+        let inner_dirs = [self.member_dir.clone(), self.member_dir.join("snap")].into_iter();
         let is_foreign = |metadata: fs::Metadata| metadata.is_symlink() || metadata.dev() != device;
-        let mut inner = inner.chain((!self.has_separate_wal_dir()).then(|| self.wal_dir.clone()));
+        let mut inner_dirs =
+            inner_dirs.chain((!self.has_separate_wal_dir()).then(|| self.wal_dir.clone()));
         // With a members file, every new member gets here, although it has nothing to move.
         let is_new = self.has_members_file && list_files_recursively(&self.member_dir).is_empty();
         if !is_new
-            && let Some(path) = inner.find(|path| path.symlink_metadata().is_ok_and(is_foreign))
+            && let Some(path) =
+                inner_dirs.find(|path| path.symlink_metadata().is_ok_and(is_foreign))
         {
             return Err(HealError::Immovable(path));
         }
@@ -381,13 +383,13 @@ impl DataDir {
                 .list(&self.wal_dir)
                 .map_err(file_error("list", &self.wal_dir))?;
             names.retain(|name| is_wal_file(name));
-            let moved = move_into_subdir(
+            let move_result = move_into_subdir(
                 &self.wal_dir,
                 &names,
                 &format!(".{QUARANTINE_PREFIX}{stamp}"),
             );
-            quarantine_dir =
-                quarantine_dir.or(moved.map_err(file_error("move the files of", &self.wal_dir))?);
+            quarantine_dir = quarantine_dir
+                .or(move_result.map_err(file_error("move the files of", &self.wal_dir))?);
         }
         Ok(quarantine_dir)
     }
@@ -402,12 +404,12 @@ fn is_wal_file(name: &str) -> bool {
 }
 
 fn save(path: &Path, record: &impl Serialize) -> Result<(), HealError> {
-    let part = with_suffix(path, ".part");
+    let temp_path = with_suffix(path, ".part");
     let write = || {
-        let mut file = create_private(&part)?;
+        let mut file = create_private(&temp_path)?;
         file.write_all(&serde_json::to_vec_pretty(record)?)?;
         file.sync_all()?;
-        rename(&part, path)?;
+        rename(&temp_path, path)?;
         sync_parent(path)
     };
     write().map_err(file_error("write", path))
@@ -417,13 +419,13 @@ fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, HealError> {
     match fs::read(path).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
         // If the data directory is inaccessible or is not a directory, startup reports that.
         Err(_) if !path.exists() => Ok(None),
-        loaded => loaded.map(Some).map_err(file_error("read", path)),
+        result => result.map(Some).map_err(file_error("read", path)),
     }
 }
 
 fn remove(path: &Path) -> Result<(), HealError> {
-    let removed = remove_if_exists(path).and_then(|()| sync_parent(path));
-    removed.map_err(file_error("remove", path))
+    let result = remove_if_exists(path).and_then(|()| sync_parent(path));
+    result.map_err(file_error("remove", path))
 }
 
 fn list_files_recursively(path: &Path) -> Vec<PathBuf> {
@@ -463,35 +465,35 @@ mod tests {
     fn all_old_files_are_preserved_even_if_the_timestamp_repeats() {
         let root = tempfile::tempdir().unwrap();
         let data = root.path().join("data");
-        let log = root.path().join("log");
+        let wal_dir = root.path().join("log");
         let flags = [
             format!("--data-dir={}", data.display()),
-            format!("--wal-dir={}", log.display()),
+            format!("--wal-dir={}", wal_dir.display()),
         ];
-        let files = DataDir::from_config(&Config::from_flags(&[&flags[0], &flags[1]]).unwrap());
+        let data_dir = DataDir::from_config(&Config::from_flags(&[&flags[0], &flags[1]]).unwrap());
         let segment = format!("{0:016x}-{0:016x}.wal", 0);
-        fs::create_dir_all(log.join("backup.wal.d")).unwrap();
+        fs::create_dir_all(wal_dir.join("backup.wal.d")).unwrap();
         let quarantine_dirs = ["damaged-19700101T000000", "damaged-19700101T000000+"];
         for name in quarantine_dirs {
             fs::create_dir_all(data.join("member/snap")).unwrap();
-            assert_eq!(files.move_aside(0).unwrap(), None, "nothing to keep");
+            assert_eq!(data_dir.move_aside(0).unwrap(), None, "nothing to keep");
             fs::write(data.join("member/snap/db"), name).unwrap();
-            fs::write(log.join(&segment), "").unwrap();
-            assert_eq!(files.move_aside(0).unwrap(), Some(data.join(name)));
+            fs::write(wal_dir.join(&segment), "").unwrap();
+            assert_eq!(data_dir.move_aside(0).unwrap(), Some(data.join(name)));
         }
         for name in quarantine_dirs {
             let database = data.join(name).join("member/snap/db");
             assert_eq!(fs::read_to_string(database).unwrap(), name);
-            assert!(log.join(format!(".{name}")).join(&segment).exists());
+            assert!(wal_dir.join(format!(".{name}")).join(&segment).exists());
         }
-        assert!(log.join("backup.wal.d").exists() && !files.has_wal());
+        assert!(wal_dir.join("backup.wal.d").exists() && !data_dir.has_wal());
         assert!(matches!(
-            files.check_free_space(1 << 62),
+            data_dir.check_free_space(1 << 62),
             Err(HealError::NoRoom { .. })
         ));
-        std::os::unix::fs::symlink(&log, data.join("member")).unwrap();
+        std::os::unix::fs::symlink(&wal_dir, data.join("member")).unwrap();
         assert!(matches!(
-            files.check_free_space(0),
+            data_dir.check_free_space(0),
             Err(HealError::Immovable(_))
         ));
     }

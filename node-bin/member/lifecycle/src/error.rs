@@ -95,7 +95,7 @@ pub enum HealError {
         /// The cluster ID in the data files.
         stored: ClusterId,
     },
-    /// The self-healing plan file was left behind by another cluster or data directory.
+    /// The self-healing record was left behind by another cluster or data directory.
     #[error("{} is the plan of an earlier self-healing, and does not match this data directory or \
         --self-heal-cluster-id; check both, and then delete that file", .0.display())]
     #[doc(hidden)]
@@ -126,7 +126,7 @@ pub enum HealError {
     #[error("{0}")]
     #[doc(hidden)]
     OtherUrls(String),
-    /// The data is damaged, and there is no member to heal from.
+    /// The data is corrupt, and there is no member to heal from.
     #[error(
         "this member's data is damaged ({0}), and no other listed member can supply a copy. Run `etcdutl repair \
          --data-dir {dir}` to see what can be saved; it changes no files",

@@ -98,11 +98,15 @@ impl MemberList {
     }
 
     pub(super) fn find_by_name(&self, name: &str) -> Option<&ListedMember> {
-        self.0.iter().find(|listed| listed.name == name)
+        self.0
+            .iter()
+            .find(|listed_member| listed_member.name == name)
     }
 
     pub(super) fn entry_for(&self, member: &Member) -> Option<&ListedMember> {
-        self.0.iter().find(|listed| listed.matches(member))
+        self.0
+            .iter()
+            .find(|listed_member| listed_member.matches(member))
     }
 
     /// Returns a hash by which members compare their lists. It ignores order, spacing and comments.
@@ -138,7 +142,7 @@ pub(super) struct ListFile {
     path: PathBuf,
     interval: Duration,
     /// `None` until the file has been read.
-    loaded: watch::Sender<Option<LoadResult>>,
+    latest: watch::Sender<Option<LoadResult>>,
 }
 
 impl ListFile {
@@ -146,19 +150,19 @@ impl ListFile {
         ListFile {
             path,
             interval: POLL_INTERVAL / speed,
-            loaded: watch::Sender::new(None),
+            latest: watch::Sender::new(None),
         }
     }
 
     pub(super) fn current(&self) -> LoadResult {
-        let loaded = self.loaded.borrow().clone();
-        loaded.unwrap_or_else(|| Err(self.unusable_message("the file has not been read yet")))
+        let latest = self.latest.borrow().clone();
+        latest.unwrap_or_else(|| Err(self.unusable_message("the file has not been read yet")))
     }
 
     /// Like [`current`](Self::current), but waits for the first read.
-    pub(super) async fn loaded(&self) -> LoadResult {
+    pub(super) async fn wait_until_loaded(&self) -> LoadResult {
         // Cannot fail: `self` holds the sender.
-        let _ = self.loaded.subscribe().wait_for(Option::is_some).await;
+        let _ = self.latest.subscribe().wait_for(Option::is_some).await;
         self.current()
     }
 
@@ -172,7 +176,7 @@ impl ListFile {
             let latest = self.read().await;
             if latest == previous {
                 self.publish(latest.clone());
-            } else if self.loaded.borrow().is_none() {
+            } else if self.latest.borrow().is_none() {
                 self.publish(Err(self.unusable_message("the file is being written")));
             }
             previous = latest;
@@ -181,15 +185,15 @@ impl ListFile {
     }
 
     pub(super) async fn read(&self) -> LoadResult {
-        let mut reading = pin!(read_file(&self.path, FILE_BYTES_MAX));
-        let read = match timeout(READ_TIMEOUT, &mut reading).await {
+        let mut read_future = pin!(read_file(&self.path, FILE_BYTES_MAX));
+        let read = match timeout(READ_TIMEOUT, &mut read_future).await {
             Ok(read) => read,
             // Keep waiting for the same read, so that a hung file system blocks only one thread.
             Err(_) => {
                 self.publish(Err(
                     self.unusable_message("its file system does not respond")
                 ));
-                reading.await
+                read_future.await
             }
         };
         let bytes = read.map_err(|error| self.unusable_message(error))?;
@@ -202,9 +206,9 @@ impl ListFile {
         Ok(Arc::new(list))
     }
 
-    fn publish(&self, loaded: LoadResult) {
-        if self.loaded.send_replace(Some(loaded.clone())).as_ref() != Some(&loaded)
-            && let Ok(list) = loaded
+    fn publish(&self, load_result: LoadResult) {
+        if self.latest.send_replace(Some(load_result.clone())).as_ref() != Some(&load_result)
+            && let Ok(list) = load_result
         {
             tracing::info!(path = %self.path.display(), members = %list, "members file: loaded the list");
         }
@@ -248,7 +252,7 @@ mod tests {
 
     #[test]
     fn one_bad_entry_makes_the_whole_list_unusable() {
-        let many: String = (1..=65).map(|n| format!("n{n}=http://h:{n},")).collect();
+        let too_many_entries: String = (1..=65).map(|n| format!("n{n}=http://h:{n},")).collect();
         for (text, error) in [
             (" \n# none\n", "no members"),
             ("a=http://a:1\nb", "line 2"),
@@ -258,7 +262,7 @@ mod tests {
             ("a=http://a:1 b=http://b:1", "line 1"),
             ("ETCD_INITIAL_CLUSTER=a=http://a:1", "line 1"),
             ("a=http://a:1,b=http://a:1", "repeats"),
-            (&many, "more than 64"),
+            (&too_many_entries, "more than 64"),
         ] {
             let actual = MemberList::parse(text).unwrap_err();
             assert!(actual.contains(error), "{text}: {actual}");

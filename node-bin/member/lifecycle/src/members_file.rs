@@ -73,7 +73,7 @@ pub struct MembersFile {
     file: ListFile,
     checks: Mutex<Checks>,
     /// The responses that a member had received when it was [interrupted](Interruption::NotAdmitted).
-    interrupted: Mutex<Option<(Metadata, AdmissionCheck)>>,
+    interrupted_check: Mutex<Option<(Metadata, AdmissionCheck)>>,
 }
 
 impl MembersFile {
@@ -83,7 +83,7 @@ impl MembersFile {
             cx,
             settings,
             checks: Mutex::default(),
-            interrupted: Mutex::default(),
+            interrupted_check: Mutex::default(),
         }
     }
 
@@ -111,25 +111,25 @@ impl MembersFile {
     pub(super) async fn check_stored(
         &self,
         plan: &BootPlan,
-        mut stored: StoredMember,
+        mut stored_member: StoredMember,
     ) -> Result<Option<DataState>, HealError> {
         let dir = &self.cx.dir;
-        let id = stored.ids.node_id;
-        if stored.peer_urls.is_none() {
+        let id = stored_member.ids.node_id;
+        if stored_member.peer_urls.is_none() {
             let record = dir.run_blocking(DataDir::unfinished_record).await?;
-            stored.peer_urls = record
+            stored_member.peer_urls = record
                 .filter(|record| record.new_id == Some(id.0))
                 .map(|record| record.peer_urls);
         }
         let conflicts = dir.run_blocking(move |dir| dir.conflicts(id)).await?;
         *self.checks.lock() = Checks {
-            stored_index: stored.membership_index,
-            stored_urls: stored.member_urls.clone(),
+            stored_index: stored_member.membership_index,
+            stored_urls: stored_member.member_urls.clone(),
             conflicts,
             ..Checks::default()
         };
-        let is_confirmed = matches!(plan, BootPlan::RestartMoved(ids) | BootPlan::Join(ids, _) if *ids == stored.ids);
-        Ok(classify(&self.cx.config, &stored).filter(|_| !is_confirmed))
+        let is_confirmed = matches!(plan, BootPlan::RestartMoved(ids) | BootPlan::Join(ids, _) if *ids == stored_member.ids);
+        Ok(classify(&self.cx.config, &stored_member).filter(|_| !is_confirmed))
     }
 
     /// Returns a peer endpoint handler that serves the running member's report, and passes other requests to `next`.
@@ -166,7 +166,7 @@ impl MembersFile {
         recorder: SharedRecorder,
     ) -> Result<Interruption, HealError> {
         let reconciler = Reconciler::new(member, &self.file, MembersFileMetrics::new(recorder));
-        let joining = async {
+        let join = async {
             if !admission::admit(self, member, gate).await? {
                 return Ok(Interruption::NotAdmitted);
             }
@@ -174,8 +174,8 @@ impl MembersFile {
             pending().await
         };
         tokio::select! {
-            () = reconciler.until_removed(gate) => Ok(Interruption::Removed),
-            stopped = joining => stopped,
+            () = reconciler.run_until_removed(gate) => Ok(Interruption::Removed),
+            result = join => result,
         }
     }
 
@@ -185,7 +185,7 @@ impl MembersFile {
         gate: &ReadinessGate,
     ) -> Result<(), HealError> {
         let cx = &self.cx;
-        while !admission::has_published(member) || member.try_linearizable().await.is_err() {
+        while !admission::has_published(member) || member.try_wait_linearizable().await.is_err() {
             sleep(RETRY_DELAY).await;
         }
         if member.is_learner() {

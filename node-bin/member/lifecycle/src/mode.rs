@@ -123,10 +123,10 @@ impl MembershipMode {
     pub async fn prepare(&self) -> Result<ReadinessGate, HealError> {
         let mut record = None;
         if let Some(cx) = self.context() {
-            let pinned = cx.settings.cluster_id;
+            let pinned_cluster = cx.settings.cluster_id;
             record = cx
                 .dir
-                .run_blocking(move |dir| dir.resumable_record(pinned))
+                .run_blocking(move |dir| dir.resumable_record(pinned_cluster))
                 .await?;
         }
         Ok(match self {
@@ -244,11 +244,11 @@ impl MembershipMode {
 /// Refuses to start without `--self-heal` while self-healing is unfinished, because the member could otherwise run
 /// under its old ID with an empty log.
 pub fn check_no_unfinished_healing(config: &Config) -> Result<(), HealError> {
-    let files = DataDir::from_config(config);
-    let unfinished = HealError::Unfinished(files.record_path());
-    match files.unfinished_record()? {
-        Some(_) if !files.has_wal() => return Err(unfinished),
-        Some(_) => tracing::warn!("{unfinished}"),
+    let data_dir = DataDir::from_config(config);
+    let error = HealError::Unfinished(data_dir.record_path());
+    match data_dir.unfinished_record()? {
+        Some(_) if !data_dir.has_wal() => return Err(error),
+        Some(_) => tracing::warn!("{error}"),
         None => {}
     }
     Ok(())

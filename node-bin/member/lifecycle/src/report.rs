@@ -137,16 +137,16 @@ impl Report {
     ) -> Report {
         let config = &member.config;
         let status = member.node.status();
-        let confirming = async {
+        let confirm_leadership = async {
             member.is_leader().then_some(())?;
-            member.try_linearizable().await.ok()?;
+            member.try_wait_linearizable().await.ok()?;
             Some(member.node.current_progress().await)
         };
-        let progress = timeout(config.election_timeout(), confirming).await;
+        let progress = timeout(config.election_timeout(), confirm_leadership).await;
         let progress = progress.ok().flatten().unwrap_or_default();
-        let has_removed_asker = member.reader.is_removed(requester);
-        let has_dropped_asker =
-            has_removed_asker && dropped_members::has_dropped(config, requester).await;
+        let has_removed_requester = member.reader.is_removed(requester);
+        let has_dropped_requester =
+            has_removed_requester && dropped_members::has_dropped(config, requester).await;
         let members = member.reader.members();
         let local = members.iter().filter(|local| local.id == member.id());
         let mut urls = url::strings(&config.advertise_peer_urls);
@@ -166,8 +166,8 @@ impl Report {
             // The entries that add the initial members have term 1.
             is_pristine: member.node.last_term() == u64::from(!members.is_empty())
                 && !members.iter().any(has_started),
-            has_removed_asker,
-            has_dropped_asker,
+            has_removed_asker: has_removed_requester,
+            has_dropped_asker: has_dropped_requester,
             is_confirmed_leader: !progress.is_empty() && member.node.status().term == status.term,
             unheard: unacknowledged.map(|(id, _)| id.0).collect(),
             database_bytes: member.reader.size(),
@@ -242,9 +242,12 @@ impl Survey {
     ) -> Survey {
         let config = &member.config;
         let mut survey = Survey::default();
-        let listed = list.iter().flat_map(|list| &list.0);
-        let listed = listed.filter(|listed| listed.name != config.name);
-        let mut urls: BTreeSet<_> = listed.flat_map(|listed| listed.urls.clone()).collect();
+        let listed_members = list.iter().flat_map(|list| &list.0);
+        let listed_member =
+            listed_members.filter(|listed_member| listed_member.name != config.name);
+        let mut urls: BTreeSet<_> = listed_member
+            .flat_map(|listed_member| listed_member.urls.clone())
+            .collect();
         let mut others = member.reader.members();
         others.retain(|other| other.id != member.id());
         urls.extend(others.into_iter().flat_map(|other| other.peer_urls));
@@ -282,8 +285,8 @@ impl Survey {
     }
 
     pub(super) fn running_in(&self, cluster: ClusterId) -> impl Iterator<Item = &MemberState> {
-        let running = self.0.values().filter_map(Response::running);
-        running.filter(move |state| state.cluster == cluster.0)
+        let states = self.0.values().filter_map(Response::running);
+        states.filter(move |state| state.cluster == cluster.0)
     }
 
     pub(super) fn confirms_removal(&self, cluster: ClusterId) -> bool {
@@ -293,10 +296,10 @@ impl Survey {
 
     /// Fails if a member has removed the requester with `--force-new-cluster`.
     pub(super) fn check_not_dropped(&self, cluster: ClusterId) -> Result<(), HealError> {
-        let forced = self
+        let forced_member = self
             .running_in(cluster)
             .find(|state| state.has_dropped_asker);
-        forced.map_or(Ok(()), |state| Err(HealError::Dropped(MemberId(state.id))))
+        forced_member.map_or(Ok(()), |state| Err(HealError::Dropped(MemberId(state.id))))
     }
 
     /// Deletes the conflict at `url` from every report.
@@ -326,7 +329,7 @@ impl Survey {
         let clusters = list
             .0
             .iter()
-            .filter_map(|listed| self.response_for(&listed.urls).cluster());
+            .filter_map(|listed_member| self.response_for(&listed_member.urls).cluster());
         clusters.min_by_key(|id| self.has_yielded(*id))
     }
 
@@ -341,13 +344,13 @@ impl Survey {
         list: &MemberList,
         local_cluster: ClusterId,
     ) -> Option<String> {
-        list.0.iter().find_map(|listed| {
-            let other = self.response_for(&listed.urls).cluster().filter(|id| self.opposes(*id, local_cluster))?;
+        list.0.iter().find_map(|listed_member| {
+            let other = self.response_for(&listed_member.urls).cluster().filter(|id| self.opposes(*id, local_cluster))?;
             Some(format!(
                 "the listed members belong to two clusters, {local_cluster} and {other} ({} at {}). Restart the members of \
                  the unwanted cluster with their data and WAL directories moved aside",
-                listed.name,
-                listed.urls.join(",")
+                listed_member.name,
+                listed_member.urls.join(",")
             ))
         })
     }
@@ -362,7 +365,7 @@ async fn fetch_report(
     let response = peers
         .get(&format!("{url}{REPORT_PATH}{requester}"), request_timeout)
         .await?;
-    let (advertised, response) = if response.status() == StatusCode::OK {
+    let (advertised_urls, response) = if response.status() == StatusCode::OK {
         let report: Report = serde_json::from_slice(response.body())
             .map_err(|_| "the response is not a member's report")?;
         (report.urls.clone(), Response::Report(report))
@@ -375,7 +378,10 @@ async fn fetch_report(
             .flat_map(|member| member.peer_urls);
         (urls.collect(), Response::Unsupported(cluster.id))
     };
-    if !advertised.iter().any(|advertised| advertised == url) {
+    if !advertised_urls
+        .iter()
+        .any(|advertised_url| advertised_url == url)
+    {
         return Err("the server at this URL advertises a different peer URL".into());
     }
     Ok(response)

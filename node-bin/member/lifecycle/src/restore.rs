@@ -47,28 +47,28 @@ impl Restorer {
         let file = tokio::fs::metadata(snapshot).await;
         let file = file.map_err(|error| error.to_string())?;
         let file = (file.len(), file.modified().ok());
-        if let Some(failed) = &self.last_failure
-            && failed.file == file
-            && failed.failed_at.elapsed() < RESTORE_RETRY_DELAY
+        if let Some(failure) = &self.last_failure
+            && failure.file == file
+            && failure.failed_at.elapsed() < RESTORE_RETRY_DELAY
         {
-            return Err(failed.error.clone());
+            return Err(failure.error.clone());
         }
         let text = format!("restoring {} ({} bytes)", snapshot.display(), file.0);
         cx.set_status("joining", text);
         let restore = self.restore;
         let path = snapshot.to_owned();
-        let restored = tokio::task::spawn_blocking(move || restore(&path, &config)).await;
-        if let Err(error) = restored.unwrap_or_else(|panic| Err(panic.into())) {
+        let result = tokio::task::spawn_blocking(move || restore(&path, &config)).await;
+        if let Err(error) = result.unwrap_or_else(|panic| Err(panic.into())) {
             // If this fails, the next start tries again.
             let _ = cx.dir.run_blocking(DataDir::undo_interrupted_restore).await;
             let failed_at = Instant::now();
             let error = error.to_string();
-            let failed = FailedRestore {
+            let failure = FailedRestore {
                 failed_at,
                 file,
                 error,
             };
-            return Err(self.last_failure.insert(failed).error.clone());
+            return Err(self.last_failure.insert(failure).error.clone());
         }
         tracing::info!(path = %snapshot.display(), "members file: restored the snapshot as a cluster of one");
         Ok(())

@@ -64,8 +64,8 @@ pub(super) async fn run(
     let security = PeerSecurity::load(config, &Default::default(), cx.network.clone())?;
     let client = ClusterClient::new(cx, security.connector());
     let listener = &PassiveListener::default();
-    let starting = async {
-        let examined = cx.examined_files().await?;
+    let startup_loop = async {
+        let examined_files = cx.examined_files().await?;
         let local = read_local(cx, data).await?;
         if let Some(finding) = local.finding() {
             tracing::error!(reason = finding.reason, "this member's data is damaged");
@@ -82,7 +82,7 @@ pub(super) async fn run(
             observer,
             restorer,
             local,
-            examined_files: examined,
+            examined_files,
         };
         loop {
             let step = startup.next_step().await?;
@@ -91,12 +91,12 @@ pub(super) async fn run(
             }
         }
     };
-    let start = tokio::select! {
-        start = starting => start,
+    let result = tokio::select! {
+        result = startup_loop => result,
         never = listener.listen(sockets, &config.listen_peer_urls, security.tls().cloned()) => match never {},
     };
     cx.metrics.lock().enter(None);
-    start
+    result
 }
 
 async fn read_local(cx: &Context, data: DataState) -> Result<LocalState, HealError> {
@@ -255,8 +255,8 @@ impl Startup<'_> {
         let is_healing = local.is_healing;
         if let Observer::MembersFile(_) = self.observer {
             if local.wal_ids != Some(ids) {
-                let old = local.wal_ids.map(|ids| ids.node_id).unwrap_or_default();
-                let mut record = HealingRecord::new(cluster_id, old, &members, local.finding());
+                let old_id = local.wal_ids.map(|ids| ids.node_id).unwrap_or_default();
+                let mut record = HealingRecord::new(cluster_id, old_id, &members, local.finding());
                 record.peer_urls = url::strings(&self.cx.config.advertise_peer_urls);
                 record.new_id = Some(id.0);
                 if !is_healing {
@@ -303,28 +303,28 @@ impl Startup<'_> {
                 self.wait("waiting", State::Joining(request), reason).await;
                 return Ok(());
             }
-            HealStep::SetAside(cluster, old, view) => {
+            HealStep::SetAside(cluster, old_id, view) => {
                 // Move nothing unless the membership changes that follow will be permitted.
-                let permitted = client.check_root(&view).await;
-                if permitted.is_ok() && self.are_files_unchanged().await? {
-                    let sizes = view.statuses.iter().map(|answer| answer.database_bytes);
+                let permission_check = client.check_root(&view).await;
+                if permission_check.is_ok() && self.are_files_unchanged().await? {
+                    let sizes = view.statuses.iter().map(|status| status.database_bytes);
                     let bytes = sizes.max().unwrap_or(0);
                     let old_files = mem::take(&mut self.examined_files.0);
                     let record =
-                        HealingRecord::new(cluster, old, &view.members, self.local.finding());
+                        HealingRecord::new(cluster, old_id, &view.members, self.local.finding());
                     dir.run_blocking(move |dir| dir.start_healing(record, bytes, &old_files))
                         .await?;
                     self.examined_files.1 = dir.run_blocking(DataDir::identity).await?.1;
                     self.local = read_local(self.cx, DataState::Empty).await?;
                 }
-                ("waiting", permitted)
+                ("waiting", permission_check)
             }
-            HealStep::RemoveOld(old, view) => {
-                let removed = client
-                    .send_to_leader(&view, MemberRemoveRequest { id: old.0 })
+            HealStep::RemoveOld(old_id, view) => {
+                let removal = client
+                    .send_to_leader(&view, MemberRemoveRequest { id: old_id.0 })
                     .await;
-                let log = |_| tracing::warn!(old_id = %old, "healing: removed the old member");
-                ("removing", removed.map(log))
+                let log = |_| tracing::warn!(old_id = %old_id, "healing: removed the old member");
+                ("removing", removal.map(log))
             }
             HealStep::AddLearner(record, view) => {
                 ("joining", client.add_learner(&view, &record).await)

@@ -20,7 +20,8 @@ const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// Interval between compactions in revision mode.
 const REVISIONS_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
-/// Schedules automatic compactions. Call [`sample`](AutoCompactor::sample) after each [`pause`](AutoCompactor::pause).
+/// Schedules automatic compactions. Call [`sample`](AutoCompactor::sample) after each
+/// [`next_sample_delay`](AutoCompactor::next_sample_delay).
 #[derive(Debug)]
 pub struct AutoCompactor {
     mode: Mode,
@@ -37,10 +38,10 @@ enum Mode {
         samples: VecDeque<i64>,
         max_samples: usize,
         /// Earliest time of the next compaction; `None` for never.
-        due: Option<Instant>,
+        due_at: Option<Instant>,
     },
     Revisions {
-        retained: i64,
+        retained_revisions: i64,
     },
 }
 
@@ -57,11 +58,11 @@ impl AutoCompactor {
                     samples: VecDeque::from([revision]),
                     max_samples: usize::try_from(intervals + 1).unwrap_or(usize::MAX),
                     // The first compaction waits for one whole retention period.
-                    due: now.checked_add(period),
+                    due_at: now.checked_add(period),
                 }
             }
-            AutoCompaction::Revisions(retained) => Mode::Revisions {
-                retained: i64::try_from(retained).unwrap_or(i64::MAX),
+            AutoCompaction::Revisions(retained_revisions) => Mode::Revisions {
+                retained_revisions: i64::try_from(retained_revisions).unwrap_or(i64::MAX),
             },
         };
         Some(AutoCompactor {
@@ -84,7 +85,7 @@ impl AutoCompactor {
             Mode::Periodic {
                 samples,
                 max_samples,
-                due,
+                due_at,
                 ..
             } => {
                 let oldest = samples.front().copied();
@@ -92,9 +93,11 @@ impl AutoCompactor {
                 if samples.len() > *max_samples {
                     samples.pop_front();
                 }
-                oldest.filter(|_| due.is_some_and(|due| now >= due))
+                oldest.filter(|_| due_at.is_some_and(|due_at| now >= due_at))
             }
-            Mode::Revisions { retained } => Some(revision.saturating_sub(*retained)),
+            Mode::Revisions { retained_revisions } => {
+                Some(revision.saturating_sub(*retained_revisions))
+            }
         };
         target.filter(|target| is_leader && *target > 0 && *target != self.last_revision)
     }
@@ -102,8 +105,11 @@ impl AutoCompactor {
     /// Records that `revision` is compacted, by this member or by a client.
     pub fn compacted(&mut self, now: Instant, revision: i64) {
         self.last_revision = revision;
-        if let Mode::Periodic { interval, due, .. } = &mut self.mode {
-            *due = Some(now + *interval);
+        if let Mode::Periodic {
+            interval, due_at, ..
+        } = &mut self.mode
+        {
+            *due_at = Some(now + *interval);
         }
     }
 }
@@ -123,17 +129,17 @@ mod tests {
     fn compactions(mode: AutoCompaction, minutes: u64) -> Vec<(u64, i64)> {
         let started = Instant::now();
         let mut compactor = AutoCompactor::new(mode, started, 0).unwrap();
-        let mut compacted = Vec::new();
+        let mut history = Vec::new();
         let mut time = Duration::ZERO;
         loop {
             time += compactor.pause();
             let minute = time.as_secs() / 60;
             if minute > minutes {
-                return compacted;
+                return history;
             }
             if let Some(revision) = compactor.sample(started + time, minute as i64, true) {
                 compactor.compacted(started + time, revision);
-                compacted.push((minute, revision));
+                history.push((minute, revision));
             }
         }
     }
@@ -147,9 +153,9 @@ mod tests {
     #[test]
     fn with_a_long_period_compaction_runs_every_hour() {
         let mode = AutoCompaction::Periodic(180 * MINUTE);
-        let compacted = compactions(mode, 400);
-        assert_eq!(compacted[0], (192, 6));
-        for (pair, (minute, revision)) in compacted.windows(2).zip(&compacted[1..]) {
+        let history = compactions(mode, 400);
+        assert_eq!(history[0], (192, 6));
+        for (pair, (minute, revision)) in history.windows(2).zip(&history[1..]) {
             assert_eq!(pair[1].0 - pair[0].0, 60);
             let age = minute - *revision as u64;
             assert!((180..=186).contains(&age), "{age}");

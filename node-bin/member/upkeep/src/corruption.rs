@@ -40,17 +40,17 @@ fn hashing_time(reader: &Reader) -> Duration {
     Duration::from_secs(reader.size() / HASH_BYTES_PER_SECOND)
 }
 
-/// Requests the hash at `revision` from all members but `local`, in parallel.
+/// Requests the hash at `revision` from all members but `local_id`, in parallel.
 async fn peer_hashes(
     client: &PeerClient,
     members: Vec<Member>,
-    local: MemberId,
+    local_id: MemberId,
     revision: i64,
     timeout: Duration,
 ) -> Vec<PeerHash> {
-    let others = members.into_iter().filter(|member| member.id != local);
+    let others = members.into_iter().filter(|member| member.id != local_id);
     let requests = others.map(|member| async move {
-        let response = peer_hash(client, local, &member.peer_urls, revision, timeout).await;
+        let response = peer_hash(client, local_id, &member.peer_urls, revision, timeout).await;
         PeerHash {
             id: member.id,
             urls: member.peer_urls,
@@ -63,7 +63,7 @@ async fn peer_hashes(
 /// The hash from the first URL that responds, or else the last error.
 async fn peer_hash(
     client: &PeerClient,
-    local: MemberId,
+    local_id: MemberId,
     urls: &[String],
     revision: i64,
     timeout: Duration,
@@ -74,7 +74,7 @@ async fn peer_hash(
             Ok(hash) => return Ok(hash),
             Err(error) => {
                 tracing::warn!(
-                    local_member_id = %local, requested_revision = revision, remote_peer_endpoint = url, %error,
+                    local_member_id = %local_id, requested_revision = revision, remote_peer_endpoint = url, %error,
                     "failed hash kv request"
                 );
                 last_error = error;
@@ -100,14 +100,14 @@ pub enum Inconsistent {
 pub async fn check_at_start(
     client: &PeerClient,
     reader: &Reader,
-    local: MemberId,
+    local_id: MemberId,
     timeout: Duration,
 ) -> Result<(), Inconsistent> {
-    tracing::info!(local_member_id = %local, timeout = ?timeout, "starting initial corruption check");
-    if count_mismatches(client, reader, local, timeout).await? > 0 {
-        return Err(Inconsistent::Differs(local));
+    tracing::info!(local_member_id = %local_id, timeout = ?timeout, "starting initial corruption check");
+    if count_mismatches(client, reader, local_id, timeout).await? > 0 {
+        return Err(Inconsistent::Differs(local_id));
     }
-    tracing::info!(local_member_id = %local, "initial corruption checking passed; no corruption");
+    tracing::info!(local_member_id = %local_id, "initial corruption checking passed; no corruption");
     Ok(())
 }
 
@@ -116,26 +116,26 @@ pub async fn check_at_start(
 pub async fn count_mismatches(
     client: &PeerClient,
     reader: &Reader,
-    local: MemberId,
+    local_id: MemberId,
     timeout: Duration,
 ) -> Result<usize, Inconsistent> {
     let hash_reader = reader.clone();
     let start = Instant::now();
-    let hashed = blocking(move || hash_reader.hash_kv(0)).await;
-    let (local_hash, _) = hashed
-        .map_err(|error| Inconsistent::NoHash(local, error.to_string()))?
-        .map_err(|error| Inconsistent::NoHash(local, error.to_string()))?;
+    let hash_result = blocking(move || hash_reader.hash_kv(0)).await;
+    let (local_hash, _) = hash_result
+        .map_err(|error| Inconsistent::NoHash(local_id, error.to_string()))?
+        .map_err(|error| Inconsistent::NoHash(local_id, error.to_string()))?;
     // An unresponsive member delays startup by the full timeout, so use the measured time instead of the worst case.
     let timeout = timeout + hashing_time(reader).min(2 * start.elapsed());
     let peers = peer_hashes(
         client,
         reader.members(),
-        local,
+        local_id,
         local_hash.revision,
         timeout,
     )
     .await;
-    Ok(count_initial_mismatches(local, &local_hash, &peers))
+    Ok(count_initial_mismatches(local_id, &local_hash, &peers))
 }
 
 /// Compares a learner's data with the other members'. All of them hash at the same time, so that a compaction is
@@ -193,10 +193,12 @@ async fn compare_now(member: &RunningMember) -> Result<()> {
     let allowance = hashing_time(&member.reader).min(limit);
     let peers = fetch_peer_hashes(member, before.revision, allowance).await;
     // After this read, the store is at least as recent as the other members' hashes.
-    member.try_linearizable().await?;
+    member.try_wait_linearizable().await?;
     let (after, current) = hash_now(member).await?;
-    if let Some(corrupt) = find_inconsistent_member(member.id(), &before, &after, current, &peers) {
-        raise_corrupt(member, corrupt).await;
+    if let Some(corrupt_id) =
+        find_inconsistent_member(member.id(), &before, &after, current, &peers)
+    {
+        raise_corrupt_alarm(member, corrupt_id).await;
     }
     Ok(())
 }
@@ -229,54 +231,54 @@ pub async fn compare_compactions(member: Arc<RunningMember>) {
         return;
     }
     let mut ticks = ticks(member.config.compact_hash_check_time);
-    let mut checked = 0;
+    let mut checked_revision = 0;
     loop {
         ticks.tick().await;
         if member.is_leader() {
-            checked = check_compactions(&member, checked).await;
+            checked_revision = check_compactions(&member, checked_revision).await;
         }
     }
 }
 
-/// Compares the hashes of compactions above revision `checked`, newest first, until all members agree on one. Returns
+/// Compares the hashes of compactions above `checked_revision`, newest first, until all members agree on one. Returns
 /// the revision up to which everything is checked.
-async fn check_compactions(member: &RunningMember, checked: i64) -> i64 {
+async fn check_compactions(member: &RunningMember, checked_revision: i64) -> i64 {
     tracing::info!(
         local_member_id = %member.id(), timeout = ?member.config.request_timeout(), "starting compact hash check"
     );
     let mut hashes = member.reader.compaction_hashes();
-    hashes.retain(|hash| hash.revision > checked);
-    let mut compared = 0;
-    let mut checked = checked;
+    hashes.retain(|hash| hash.revision > checked_revision);
+    let mut hashes_checked = 0;
+    let mut checked_revision = checked_revision;
     for hash in &hashes {
-        compared += 1;
+        hashes_checked += 1;
         // The members computed these hashes when they compacted.
         let peers = fetch_peer_hashes(member, hash.revision, Duration::ZERO).await;
         match compare_compaction(member.id(), hash, &peers) {
             HashComparison::Equal => {
-                checked = hash.revision;
+                checked_revision = hash.revision;
                 break;
             }
             HashComparison::Incomplete => {}
             HashComparison::Corrupt(members) => {
-                for corrupt in members {
-                    raise_corrupt(member, corrupt).await;
+                for corrupt_id in members {
+                    raise_corrupt_alarm(member, corrupt_id).await;
                 }
                 break;
             }
         }
     }
     tracing::info!(
-        number_of_hashes_checked = compared,
+        number_of_hashes_checked = hashes_checked,
         "finished compaction hash check"
     );
-    checked
+    checked_revision
 }
 
-async fn raise_corrupt(member: &RunningMember, corrupt: MemberId) {
-    let raised = member.raise(AlarmType::Corrupt, corrupt);
-    if let Err(error) = raised.await {
-        tracing::warn!(corrupt_member_id = %corrupt, %error, "failed to raise the corruption alarm");
+async fn raise_corrupt_alarm(member: &RunningMember, corrupt_id: MemberId) {
+    let proposal = member.raise(AlarmType::Corrupt, corrupt_id);
+    if let Err(error) = proposal.await {
+        tracing::warn!(corrupt_member_id = %corrupt_id, %error, "failed to raise the corruption alarm");
     }
 }
 

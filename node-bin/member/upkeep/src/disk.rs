@@ -79,8 +79,8 @@ pub(super) async fn watch(member: Arc<RunningMember>) {
         }
         if last_applied.replace(applied) == Some(applied) && fault.is_none() {
             // Sleep longer while idle, because wakeups account for most of an idle member's CPU time.
-            let next = member.node.wait_applied_in_background(applied + 1);
-            if timeout(IDLE_INTERVAL, next).await.is_err() {
+            let next_apply = member.node.wait_applied_in_background(applied + 1);
+            if timeout(IDLE_INTERVAL, next_apply).await.is_err() {
                 continue;
             }
         }
@@ -92,14 +92,14 @@ pub(super) async fn watch(member: Arc<RunningMember>) {
 #[derive(Default)]
 struct SpaceProbe {
     volume: Option<Volume>,
-    running: Option<JoinHandle<(Volume, Space)>>,
+    measurement: Option<JoinHandle<(Volume, Space)>>,
 }
 
 impl SpaceProbe {
     /// Returns `None` if the measurement is slow, so that the caller can still report a stalled disk. If the file
     /// system reports no sizes, a full disk is detected only when a write fails.
     async fn measure(&mut self, member: &RunningMember) -> Option<Space> {
-        let running = self.running.get_or_insert_with(|| {
+        let measurement = self.measurement.get_or_insert_with(|| {
             let volume = self.volume.take();
             let dir = member.config.snap_dir();
             spawn_blocking(move || {
@@ -108,9 +108,9 @@ impl SpaceProbe {
                 (volume, space)
             })
         });
-        let finished = timeout(IDLE_INTERVAL, running).await.ok()?;
-        self.running = None;
-        let (volume, mut space) = finished.ok()?;
+        let result = timeout(IDLE_INTERVAL, measurement).await.ok()?;
+        self.measurement = None;
+        let (volume, mut space) = result.ok()?;
         self.volume = Some(volume);
         // Subtract the data that the store has not committed yet, because its next commit would otherwise eat into the
         // reserve.

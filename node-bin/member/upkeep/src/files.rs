@@ -66,13 +66,13 @@ pub async fn rescue(member: &RunningMember, reason: String) -> String {
     }
     let config = member.config.clone();
     let reader = member.reader.clone();
-    let saving = async {
+    let save_task = async {
         // Stopping makes the store commit what it has applied, and prevents further changes.
         member.node.stop().await;
         spawn_blocking(move || reader.file_is_gone().then(|| save(&config, &reader))).await
     };
     let gibibytes = 1 + (member.reader.size() >> 30) as u32;
-    let failure = match timeout(RESCUE_TIMEOUT_PER_GIB * gibibytes, saving).await {
+    let failure = match timeout(RESCUE_TIMEOUT_PER_GIB * gibibytes, save_task).await {
         Ok(Ok(None)) => return reason,
         Ok(Ok(Some(Ok(path)))) => {
             return format!(
@@ -104,9 +104,9 @@ fn save(config: &Config, reader: &Reader) -> Result<PathBuf, Box<dyn Error + Sen
     let mut hasher = Context::new(&SHA256);
     let mut buffer = vec![0; COPY_BUFFER_BYTES];
     for offset in (0..image.bytes()).step_by(COPY_BUFFER_BYTES) {
-        let read = image.read(offset, &mut buffer)?;
-        hasher.update(&buffer[..read]);
-        file.write(&buffer[..read])?;
+        let bytes_read = image.read(offset, &mut buffer)?;
+        hasher.update(&buffer[..bytes_read]);
+        file.write(&buffer[..bytes_read])?;
     }
     file.write(hasher.finish().as_ref())?;
     file.finish()?;

@@ -44,8 +44,8 @@ pub async fn check(member: &RunningMember) -> Result<(), BootError> {
          snapshot; a snapshot must be restored on every member (see node-bin/docs/runbooks/restored-member.md)",
         peer.id
     );
-    let lost = lost_data::fence(&member.config, member.id(), reason).await;
-    Err(DurableLogError::Lost(lost.to_string()).into())
+    let error = lost_data::fence(&member.config, member.id(), reason).await;
+    Err(DurableLogError::Lost(error.to_string()).into())
 }
 
 async fn has_other_data(member: &RunningMember, peer: &Member) -> bool {
@@ -75,7 +75,7 @@ async fn has_other_data(member: &RunningMember, peer: &Member) -> bool {
 
 /// Waits for a linearizable read. It must not give up, because other empty members that exit may take the quorum with them.
 async fn catch_up(member: &RunningMember) {
-    while let Err(error) = member.try_linearizable().await {
+    while let Err(error) = member.try_wait_linearizable().await {
         tracing::warn!(%error, "waiting for a quorum in order to compare this member's revision with its peers'");
         tokio::time::sleep(READ_RETRY_DELAY).await;
     }

@@ -158,7 +158,7 @@ impl SpaceTask {
             .rules
             .is_full(reader.size().saturating_add(request_bytes))
             || (self.running_defrag.as_ref())
-                .is_some_and(|running| self.rules.is_near(running.size));
+                .is_some_and(|defrag| self.rules.is_near_quota(defrag.size));
         self.poll_defrag(self.now());
         self.record_fullness(may_have_been_full).await;
         self.update_marker().await;
@@ -236,9 +236,9 @@ impl SpaceTask {
                 true
             }
             CompactionAtQuota::Auto => {
-                let found =
+                let result =
                     (self.member.reader).for_each_size(key, &mut |_, _| is_kubernetes = true);
-                found.is_ok() && is_kubernetes
+                result.is_ok() && is_kubernetes
             }
         }
     }
@@ -251,7 +251,7 @@ impl SpaceTask {
         if is_full {
             self.full_at = Some(Instant::now());
         } else if self.full_at.is_some_and(is_old)
-            && self.member.try_linearizable().await.is_ok()
+            && self.member.try_wait_linearizable().await.is_ok()
             && !self.alarmed_members().contains(&self.member.id())
         {
             self.full_at = None;
@@ -266,7 +266,7 @@ impl SpaceTask {
             // After a restart, the alarm entry may not have been applied yet.
             true => {
                 is_alarm_active()
-                    || self.member.try_linearizable().await.is_err()
+                    || self.member.try_wait_linearizable().await.is_err()
                     || is_alarm_active()
             }
         };
@@ -274,14 +274,14 @@ impl SpaceTask {
             return;
         }
         let marker = marker_path(&self.member);
-        let written = spawn_blocking(move || {
+        let write_task = spawn_blocking(move || {
             match was_full {
                 true => drop(fs::File::create(&marker)?),
                 false => remove_if_exists(&marker)?,
             }
             sync_parent(&marker)
         });
-        if let Err(error) = written.await.map_err(io::Error::other).flatten() {
+        if let Err(error) = write_task.await.map_err(io::Error::other).flatten() {
             tracing::warn!(%error, "failed to record the cause of the NOSPACE alarm");
         }
     }
@@ -311,10 +311,10 @@ impl SpaceTask {
     }
 
     fn poll_defrag(&mut self, now: Duration) {
-        let Some(running) = &mut self.running_defrag else {
+        let Some(defrag) = &mut self.running_defrag else {
             return;
         };
-        match running.result_rx.try_recv() {
+        match defrag.result_rx.try_recv() {
             Err(TryRecvError::Empty) => return,
             Ok(Ok(())) => self.metrics.shrinks.increment(1),
             Ok(Err(error)) => tracing::warn!(%error, "failed to shrink the database"),
@@ -325,11 +325,11 @@ impl SpaceTask {
         let in_use = self.member.reader.size_in_use();
         self.metrics
             .freed
-            .increment(running.size.saturating_sub(size));
+            .increment(defrag.size.saturating_sub(size));
         // Compare free space rather than file size, so that concurrent writes do not make the defragmentation look
         // ineffective.
-        let reclaimed = running.free.saturating_sub(size.saturating_sub(in_use));
-        self.rules.record_defrag(now, running.free, reclaimed);
+        let reclaimed = defrag.free.saturating_sub(size.saturating_sub(in_use));
+        self.rules.record_defrag(now, defrag.free, reclaimed);
         self.running_defrag = None;
     }
 
@@ -357,7 +357,7 @@ impl SpaceTask {
 
     /// Clears a member's NOSPACE alarm. Returns false if the alarm turns out to be gone already, or must stay active.
     async fn disarm(&self, member: MemberId) -> Result<bool> {
-        self.member.try_linearizable().await?;
+        self.member.try_wait_linearizable().await?;
         if !self.alarmed_members().contains(&member) || self.is_corrupt() {
             return Ok(false);
         }

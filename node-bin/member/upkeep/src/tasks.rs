@@ -92,7 +92,7 @@ async fn complete_restore(member: Arc<RunningMember>) {
         return;
     }
     // The read waits until a leader's first entry is applied.
-    while member.try_linearizable().await.is_err() {
+    while member.try_wait_linearizable().await.is_err() {
         tokio::time::sleep(PUBLISH_RETRY_DELAY).await;
     }
     let commit = member.reader.start_flush();
@@ -109,8 +109,8 @@ async fn complete_restore(member: Arc<RunningMember>) {
 /// cluster version is undecided.
 async fn choose_publish_encoding(member: &RunningMember) -> Encoding {
     let cluster_version = member.reader.cluster_version();
-    if let Some(form) = publish::encoding_for_cluster(cluster_version) {
-        return form;
+    if let Some(encoding) = publish::encoding_for_cluster(cluster_version) {
+        return encoding;
     }
     let peer_versions = versions::running_peer_versions(member).await;
     publish::choose_encoding(
@@ -182,7 +182,7 @@ async fn publish_once(member: &RunningMember, client_urls: &[String]) -> Result<
         tracing::warn!(local_member_id = %member.id(), %error, "failed to publish local member to cluster through raft");
         Ok(false)
     };
-    if let Err(error) = member.try_linearizable().await {
+    if let Err(error) = member.try_wait_linearizable().await {
         return log_failure(error.into());
     }
     boot::check_owner(&member.config, member.id(), &member.reader.members())?;
@@ -194,9 +194,9 @@ async fn publish_once(member: &RunningMember, client_urls: &[String]) -> Result<
     {
         return Ok(true);
     }
-    let form = choose_publish_encoding(member).await;
+    let encoding = choose_publish_encoding(member).await;
     let id = member.request_ids.next();
-    let entry = publish::entry(form, id, member.id(), &member.config.name, client_urls);
+    let entry = publish::entry(encoding, id, member.id(), &member.config.name, client_urls);
     member
         .submit(id, entry)
         .await

@@ -105,8 +105,8 @@ async fn update_cluster_version(member: &RunningMember) {
         warn_about_upgrade(current, new_version);
     }
     let known_versions: Vec<_> = versions().flatten().collect();
-    let form = publish::choose_encoding(Some(new_version), &known_versions, local_version);
-    let api = match form {
+    let encoding = publish::choose_encoding(Some(new_version), &known_versions, local_version);
+    let api = match encoding {
         Encoding::V2 => "v2",
         Encoding::V3 => "v3",
     };
@@ -121,7 +121,7 @@ async fn update_cluster_version(member: &RunningMember) {
         }
     }
     let id = member.request_ids.next();
-    let entry = cluster_version::entry(form, id, new_version);
+    let entry = cluster_version::entry(encoding, id, new_version);
     match member.submit(id, entry).await {
         Ok(_) => tracing::info!(cluster_version = to, "cluster version is updated"),
         Err(error) => {
@@ -268,21 +268,21 @@ pub(super) async fn monitor_storage_version(member: Arc<RunningMember>) {
 async fn update_storage_version(member: &RunningMember) {
     let previous = *member.data_version.lock();
     let current = member.reader.cluster_version();
-    let Some(cluster) = current.filter(|_| current != previous) else {
+    let Some(cluster_version) = current.filter(|_| current != previous) else {
         return;
     };
     let stored = reported_storage_version(previous);
     let desired = reported_storage_version(current);
     if let (Some(stored), true) = (stored, stored != desired) {
         tracing::info!(
-            cluster_version = %cluster, storage_version = %stored,
+            cluster_version = %cluster_version, storage_version = %stored,
             "cluster version differs from storage version."
         );
     }
-    let is_lower = previous.is_some_and(|previous| cluster < previous);
+    let is_lower = previous.is_some_and(|previous| cluster_version < previous);
     if is_lower && !force_snapshot(member).await {
         let error = "the snapshot is not on the disk yet";
-        tracing::error!(cluster_version = %cluster, error, "failed to update storage version");
+        tracing::error!(cluster_version = %cluster_version, error, "failed to update storage version");
         return;
     }
     *member.data_version.lock() = current;

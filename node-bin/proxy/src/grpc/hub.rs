@@ -66,24 +66,24 @@ pub(super) struct GroupKey {
 impl GroupKey {
     pub(super) fn new(
         request: &WatchCreateRequest,
-        caller: &ClientContext,
+        client: &ClientContext,
         outbox: &Arc<Outbox>,
     ) -> GroupKey {
-        let common = WatchCreateRequest {
+        let normalized = WatchCreateRequest {
             start_revision: 0,
             watch_id: 0,
             ..request.clone()
         };
         GroupKey {
-            request: common.encode_to_vec(),
-            owner: caller.token().map(|_| Arc::as_ptr(outbox).addr()),
-            requires_leader: caller.requires_leader(),
+            request: normalized.encode_to_vec(),
+            owner: client.token().map(|_| Arc::as_ptr(outbox).addr()),
+            requires_leader: client.requires_leader(),
             allows_fragments: request.fragment,
         }
     }
 
     /// Whether the watchers should remain subscribed after this error on their upstream watch.
-    pub(super) fn survives(&self, error: &Error) -> bool {
+    pub(super) fn is_recoverable(&self, error: &Error) -> bool {
         error.is_transient() && !(self.requires_leader && error.is_leaderless())
     }
 }
@@ -108,14 +108,14 @@ struct State {
 
 /// Everything needed to create a group's upstream watch.
 #[derive(Clone)]
-pub(super) struct Source {
+pub(super) struct Upstream {
     pub(super) key: GroupKey,
     pub(super) cluster: Client,
     pub(super) request: WatchCreateRequest,
 }
 
 struct Group {
-    source: Source,
+    upstream: Upstream,
     /// The next revision to deliver.
     next_revision: i64,
     watchers: HashMap<u64, Watcher>,
@@ -150,7 +150,7 @@ impl Hub {
     /// Adds a watcher whose upstream watch was created at `revision`.
     pub(super) fn subscribe(
         self: &Arc<Self>,
-        source: Source,
+        upstream: Upstream,
         watch: Watch,
         revision: i64,
         id: i64,
@@ -165,7 +165,7 @@ impl Hub {
             wants_progress: false,
         };
         let number = state.last_number + 1;
-        self.create_group(state, source, watch, [(number, watcher)].into(), None);
+        self.create_group(state, upstream, watch, [(number, watcher)].into(), None);
         state.coalesce(number, next_revision == revision + 1);
         self.update_metrics(state);
         Subscription {
@@ -179,7 +179,7 @@ impl Hub {
     fn create_group(
         self: &Arc<Self>,
         state: &mut State,
-        source: Source,
+        upstream: Upstream,
         watch: Watch,
         watchers: HashMap<u64, Watcher>,
         slow_outbox: Option<Arc<Outbox>>,
@@ -191,7 +191,7 @@ impl Hub {
         if watchers.values().any(|watcher| watcher.wants_progress) {
             progress_requested.notify_one();
         }
-        let may_pause = source.key.owner.is_none();
+        let may_pause = upstream.key.owner.is_none();
         let group_task =
             Arc::clone(self).run_group(number, watch, may_pause, Arc::clone(&progress_requested));
         let task = tokio::spawn(async move {
@@ -202,7 +202,7 @@ impl Hub {
         });
         (state.group_by_watcher).extend(watchers.keys().map(|watcher| (*watcher, number)));
         let group = Group {
-            source,
+            upstream,
             next_revision,
             watchers,
             progress_requested,
@@ -221,17 +221,17 @@ impl Hub {
                 .find(|watcher| watcher.outbox.is_full())
         {
             let full_outbox = Arc::clone(&full_outbox.outbox);
-            let source = group.source.clone();
+            let upstream = group.upstream.clone();
             let slow_watchers = group
                 .watchers
                 .extract_if(|_, watcher| Arc::ptr_eq(&watcher.outbox, &full_outbox));
             let request = WatchCreateRequest {
                 start_revision: group.next_revision,
-                ..source.request.clone()
+                ..upstream.request.clone()
             };
-            let watch = Watch::without_leader(&source.cluster, request).resume_like_etcd();
+            let watch = Watch::without_leader(&upstream.cluster, request).resume_like_etcd();
             let watchers = slow_watchers.collect();
-            self.create_group(state, source, watch, watchers, Some(full_outbox));
+            self.create_group(state, upstream, watch, watchers, Some(full_outbox));
         }
     }
 
@@ -279,7 +279,7 @@ impl Hub {
                 }
                 Some(Err(error)) => {
                     self.close_streams(number, |key| {
-                        (!key.survives(&error)).then(|| to_status(error))
+                        (!key.is_recoverable(&error)).then(|| to_status(error))
                     });
                 }
             }
@@ -324,7 +324,7 @@ impl Hub {
     fn close_streams(&self, number: u64, status_for: impl FnOnce(&GroupKey) -> Option<Status>) {
         let state = &mut *self.state.lock();
         if let Some(group) = state.groups.get(&number)
-            && let Some(status) = status_for(&group.source.key)
+            && let Some(status) = status_for(&group.upstream.key)
         {
             (group.watchers.values()).for_each(|watcher| watcher.outbox.close(status.clone()));
             state.remove(number);
@@ -344,8 +344,8 @@ impl State {
         let Some(group) = self.groups.get(&number) else {
             return;
         };
-        match self.joinable.get(&group.source.key).copied() {
-            None if is_up_to_date => _ = self.joinable.insert(group.source.key.clone(), number),
+        match self.joinable.get(&group.upstream.key).copied() {
+            None if is_up_to_date => _ = self.joinable.insert(group.upstream.key.clone(), number),
             Some(joinable) if joinable == number && !is_up_to_date => self.mark_unjoinable(number),
             Some(other)
                 if other != number && self.groups[&other].next_revision <= group.next_revision =>
@@ -377,9 +377,9 @@ impl State {
     /// Stops other groups from joining this one.
     fn mark_unjoinable(&mut self, number: u64) {
         if let Some(group) = self.groups.get(&number)
-            && self.joinable.get(&group.source.key) == Some(&number)
+            && self.joinable.get(&group.upstream.key) == Some(&number)
         {
-            self.joinable.remove(&group.source.key);
+            self.joinable.remove(&group.upstream.key);
         }
     }
 
@@ -393,7 +393,7 @@ impl State {
         }
     }
 
-    fn group_of(&mut self, watcher: u64) -> Option<(u64, &mut Group)> {
+    fn group_for_watcher(&mut self, watcher: u64) -> Option<(u64, &mut Group)> {
         let number = *self.group_by_watcher.get(&watcher)?;
         Some((number, self.groups.get_mut(&number)?))
     }
@@ -410,7 +410,7 @@ impl Group {
     }
 
     fn deliver(&mut self, response: WatchResponse) {
-        let allows_fragments = self.source.key.allows_fragments;
+        let allows_fragments = self.upstream.key.allows_fragments;
         let revisions = || {
             response
                 .events
@@ -418,14 +418,14 @@ impl Group {
                 .flat_map(|event| &event.kv)
                 .map(|kv| kv.mod_revision)
         };
-        let oldest = revisions().next();
+        let oldest_revision = revisions().next();
         let revision = response.header.unwrap_or_default().revision;
         let is_progress = response.watch_id == ALL_WATCHERS;
         let full_response = encode(response.clone(), allows_fragments);
         for watcher in self.watchers.values_mut() {
             let mut id = watcher.id;
-            let trimmed;
-            let parts = match oldest {
+            let trimmed_response;
+            let fragments = match oldest_revision {
                 // The revision that the group needed was compacted, but the one that this watcher needs was not. Close
                 // the stream, so that the client retries from its own revision.
                 _ if (1..=watcher.first_revision).contains(&response.compact_revision) => {
@@ -434,7 +434,9 @@ impl Group {
                     continue;
                 }
                 _ if response.canceled => &full_response,
-                Some(oldest) if oldest >= watcher.first_revision => &full_response,
+                Some(oldest_revision) if oldest_revision >= watcher.first_revision => {
+                    &full_response
+                }
                 Some(_) => {
                     let mut rest = response.clone();
                     rest.events.drain(
@@ -445,8 +447,8 @@ impl Group {
                     if rest.events.is_empty() {
                         continue;
                     }
-                    trimmed = encode(rest, allows_fragments);
-                    &trimmed
+                    trimmed_response = encode(rest, allows_fragments);
+                    &trimmed_response
                 }
                 // A progress notification must not move a client to an earlier revision.
                 None if revision + 1 < watcher.first_revision => continue,
@@ -461,21 +463,21 @@ impl Group {
                 }
                 None => continue,
             };
-            watcher.outbox.push(id, parts);
+            watcher.outbox.push(id, fragments);
         }
     }
 }
 
 /// Encodes a response, splitting it into fragments if it is large and the client accepts them.
 fn encode(mut response: WatchResponse, allows_fragments: bool) -> Vec<Arc<EncodedResponse>> {
-    let mut parts = Vec::new();
+    let mut fragments = Vec::new();
     if allows_fragments && response.encoded_len() > FRAGMENT_BYTES {
         let mut bytes = 0;
         for event in std::mem::take(&mut response.events) {
             bytes += event.encoded_len();
             if bytes > FRAGMENT_BYTES && !response.events.is_empty() {
                 let events = std::mem::take(&mut response.events);
-                parts.push(EncodedResponse::new(WatchResponse {
+                fragments.push(EncodedResponse::new(WatchResponse {
                     events,
                     fragment: true,
                     ..response.clone()
@@ -485,14 +487,14 @@ fn encode(mut response: WatchResponse, allows_fragments: bool) -> Vec<Arc<Encode
             response.events.push(event);
         }
     }
-    parts.push(EncodedResponse::new(response));
-    parts
+    fragments.push(EncodedResponse::new(response));
+    fragments
 }
 
 impl Subscription {
     /// Requests a progress notification for this watcher.
     pub(super) fn request_progress(&self) {
-        if let Some((_, group)) = self.hub.state.lock().group_of(self.number)
+        if let Some((_, group)) = self.hub.state.lock().group_for_watcher(self.number)
             && let Some(watcher) = group.watchers.get_mut(&self.number)
         {
             watcher.wants_progress = true;
@@ -504,7 +506,7 @@ impl Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         let state = &mut *self.hub.state.lock();
-        let Some((number, group)) = state.group_of(self.number) else {
+        let Some((number, group)) = state.group_for_watcher(self.number) else {
             return;
         };
         group.watchers.remove(&self.number);

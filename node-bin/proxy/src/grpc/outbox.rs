@@ -1,6 +1,6 @@
 //! The queue of responses waiting to be sent on a watch stream. Watchers that receive the same events share one buffer.
 //!
-//! Invariant: once the queue exceeds [`BYTES_MAX`], a sender that adds a response must then wait for room.
+//! Invariant: once the queue exceeds [`BYTES_MAX`], a sender that adds a response must then wait for capacity.
 
 use std::{
     collections::VecDeque,

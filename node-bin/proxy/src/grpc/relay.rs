@@ -60,7 +60,7 @@ pub(super) struct IncomingRpc {
     pub(super) path: String,
     pub(super) metadata: HeaderMap,
     /// The request metadata, parsed as a member would parse it.
-    pub(super) caller: ClientContext,
+    pub(super) context: ClientContext,
     pub(super) requests: FrameReader<Body>,
     account: Option<Account>,
 }
@@ -76,7 +76,7 @@ impl IncomingRpc {
         // The listener adds this extension to every request.
         let client = head.extensions.remove().ok_or(ServerError::Canceled)?;
         Ok(IncomingRpc {
-            caller: ClientContext::new(client, head.headers.clone())?,
+            context: ClientContext::new(client, head.headers.clone())?,
             path: head.uri.path().into(),
             account: head.extensions.remove(),
             metadata: head.headers,
@@ -91,7 +91,7 @@ pub(super) async fn relay(
     namespace: &Namespace,
     rpc: IncomingRpc,
 ) -> Result<Messages, Status> {
-    let should_wait = rpc.caller.deadline().is_some() && !rpc.caller.requires_leader();
+    let should_wait = rpc.context.deadline().is_some() && !rpc.context.requires_leader();
     let mut cluster = cluster.with_metadata(rpc.metadata);
     if should_wait {
         cluster = cluster.with_retry_timeout(LONG_RETRY_TIMEOUT);
@@ -268,10 +268,10 @@ mod tests {
 
     #[test]
     fn single_key_requests_get_a_small_reservation() {
-        for (end, expected) in [("", SMALL_BYTES), ("z", *WINDOW_BYTES)] {
+        for (range_end, expected) in [("", SMALL_BYTES), ("z", *WINDOW_BYTES)] {
             let range = RangeRequest {
                 key: "a".into(),
-                range_end: end.into(),
+                range_end: range_end.into(),
                 ..Default::default()
             };
             let request = Some(Op::RequestRange(range.clone()));

@@ -1,6 +1,6 @@
 //! Handles a client's watch stream: its requests and watch IDs. [`Hub`] delivers the events.
 //!
-//! Invariant: requests are answered in order, and are read only while the client keeps reading responses.
+//! Invariant: requests are handled in order, and are read only while the client keeps reading responses.
 
 use std::{
     collections::HashMap,
@@ -24,7 +24,7 @@ use node_client::{
 use tonic::Status;
 
 use super::{
-    hub::{ALL_WATCHERS, GroupKey, Hub, Source, Subscription},
+    hub::{ALL_WATCHERS, GroupKey, Hub, Subscription, Upstream},
     outbox::{EncodedResponse, Outbox},
     relay::{IncomingRpc, Messages, to_status},
 };
@@ -32,7 +32,7 @@ use super::{
 struct WatchStream {
     /// A client for the cluster that uses the credentials of the client that opened this stream.
     cluster: Client,
-    caller: ClientContext,
+    context: ClientContext,
     hub: Arc<Hub>,
     namespace: Namespace,
     outbox: Arc<Outbox>,
@@ -54,7 +54,7 @@ pub(super) fn serve(
     let outbox = Arc::new(Outbox::default());
     let stream = WatchStream {
         cluster: cluster.with_metadata(rpc.metadata),
-        caller: rpc.caller,
+        context: rpc.context,
         hub: Arc::clone(hub),
         namespace: namespace.clone(),
         outbox: Arc::clone(&outbox),
@@ -77,13 +77,13 @@ pub(super) fn serve(
 impl WatchStream {
     /// Handles the requests, then keeps the watchers alive until the outbox closes the stream.
     async fn run(mut self, requests: FrameReader<Body>) {
-        if let Err(status) = self.read(requests).await {
+        if let Err(status) = self.handle_requests(requests).await {
             self.outbox.close(status);
         }
         pending().await
     }
 
-    async fn read(&mut self, mut requests: FrameReader<Body>) -> Result<(), Status> {
+    async fn handle_requests(&mut self, mut requests: FrameReader<Body>) -> Result<(), Status> {
         while let Some(request) = requests.next().await? {
             match frames::decode::<WatchRequest>(request)?.request_union {
                 Some(RequestUnion::CreateRequest(request)) => self.create(request).await?,
@@ -112,12 +112,12 @@ impl WatchStream {
             return Ok(());
         }
         request.translate(&self.namespace);
-        let key = GroupKey::new(&request, &self.caller, &self.outbox);
+        let key = GroupKey::new(&request, &self.context, &self.outbox);
         let mut watch = Watch::without_leader(&self.cluster, request.clone()).resume_like_etcd();
         let created = loop {
             match watch.created().await {
                 Ok(created) => break created.clone(),
-                Err(error) if key.survives(&error) => {}
+                Err(error) if key.is_recoverable(&error) => {}
                 Err(error) => return Err(to_status(error)),
             }
         };
@@ -134,13 +134,13 @@ impl WatchStream {
         self.outbox.watchers.fetch_add(1, SeqCst);
         self.send(id, created);
         let revision = self.header.unwrap_or_default().revision;
-        let source = Source {
+        let upstream = Upstream {
             key,
             cluster: self.cluster.clone(),
             request,
         };
         let subscription =
-            (self.hub).subscribe(source, watch, revision, id, Arc::clone(&self.outbox));
+            (self.hub).subscribe(upstream, watch, revision, id, Arc::clone(&self.outbox));
         self.watchers.insert(id, subscription);
         Ok(())
     }

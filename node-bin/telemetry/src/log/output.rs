@@ -123,7 +123,7 @@ impl RotatingFile {
         )?;
         self.file = open_for_append(&self.path)?;
         self.size = 0;
-        self.remove_old()
+        self.remove_old_files()
     }
 
     fn name_parts(&self) -> (String, String) {
@@ -136,7 +136,7 @@ impl RotatingFile {
         )
     }
 
-    fn remove_old(&self) -> io::Result<()> {
+    fn remove_old_files(&self) -> io::Result<()> {
         let LogRotation {
             days_max,
             files_max,

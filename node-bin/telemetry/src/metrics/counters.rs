@@ -18,14 +18,14 @@ use parking_lot::Mutex;
 use crate::per_thread::PerThread;
 
 /// A recorder whose counters have a cell for each thread.
-pub(super) struct CountingRecorder<R> {
+pub(super) struct ShardedRecorder<R> {
     pub exporter: R,
     pub counters: Arc<Counters>,
 }
 
 /// The counters in use.
 #[derive(Default)]
-pub(super) struct Counters(Mutex<Vec<Weak<ThreadCounter>>>);
+pub(super) struct Counters(Mutex<Vec<Weak<ShardedCounter>>>);
 
 impl Counters {
     /// Flushes the per-thread counts to the exporter.
@@ -37,14 +37,14 @@ impl Counters {
     }
 }
 
-struct ThreadCounter {
+struct ShardedCounter {
     /// The per-thread cells. They are allocated on the first increment, because most counters, such as those of rare
     /// errors, stay at zero.
     cells: OnceLock<PerThread<AtomicU64>>,
     exported: Counter,
 }
 
-impl ThreadCounter {
+impl ShardedCounter {
     fn collect(&self) {
         for count in self.cells.get().into_iter().flat_map(PerThread::all) {
             match count.swap(0, Relaxed) {
@@ -55,7 +55,7 @@ impl ThreadCounter {
     }
 }
 
-impl CounterFn for ThreadCounter {
+impl CounterFn for ShardedCounter {
     fn increment(&self, value: u64) {
         let cells = self.cells.get_or_init(PerThread::default);
         cells.own().fetch_add(value, Relaxed);
@@ -67,7 +67,7 @@ impl CounterFn for ThreadCounter {
     }
 }
 
-impl Drop for ThreadCounter {
+impl Drop for ShardedCounter {
     fn drop(&mut self) {
         self.collect();
     }
@@ -89,7 +89,7 @@ fn normalize_key(key: &Key) -> Key {
     Key::from_parts(name, labels)
 }
 
-impl<R: Recorder> Recorder for CountingRecorder<R> {
+impl<R: Recorder> Recorder for ShardedRecorder<R> {
     fn describe_counter(&self, key: KeyName, unit: Option<Unit>, description: SharedString) {
         self.exporter.describe_counter(key, unit, description);
     }
@@ -103,7 +103,7 @@ impl<R: Recorder> Recorder for CountingRecorder<R> {
     }
 
     fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
-        let counter = Arc::new(ThreadCounter {
+        let counter = Arc::new(ShardedCounter {
             cells: OnceLock::new(),
             exported: self
                 .exporter

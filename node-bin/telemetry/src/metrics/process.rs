@@ -24,7 +24,7 @@ pub(super) fn render(text: &mut String) {
     let stat = fs::read_to_string("/proc/self/stat").ok();
     let status = fs::read_to_string("/proc/self/status").ok();
     let network = fs::read_to_string("/proc/self/net/netstat").ok();
-    let started = fs::read_to_string("/proc/stat")
+    let start_time = fs::read_to_string("/proc/stat")
         .ok()
         .zip(stat.as_deref())
         .and_then(|(system, stat)| {
@@ -52,7 +52,7 @@ pub(super) fn render(text: &mut String) {
         (NETWORK_RECEIVED, octets("InOctets")),
         (NETWORK_SENT, octets("OutOctets")),
         (RESIDENT_MEMORY, memory("VmRSS:")),
-        (START_TIME, started),
+        (START_TIME, start_time),
         (VIRTUAL_MEMORY, memory("VmSize:")),
         (VIRTUAL_MEMORY_LIMIT, Some(limit(Resource::As))),
     ];

@@ -151,7 +151,7 @@ impl ServerMetrics {
     /// Counts an RPC from a client with this API version.
     pub fn request(&self, kind: RequestKind, client_version: &str) {
         let requests = self.requests.load();
-        if let Some(existing) = find(
+        if let Some(existing) = find_counter(
             &requests,
             kind,
             version_label(&requests, kind, client_version),
@@ -162,7 +162,7 @@ impl ServerMetrics {
             let mut requests = Vec::clone(requests);
             let version = version_label(&requests, kind, client_version);
             let labels = [("type", kind.as_str()), ("client_api_version", version)];
-            if find(&requests, kind, version).is_none() {
+            if find_counter(&requests, kind, version).is_none() {
                 requests.push(RequestCounter {
                     kind,
                     client_version: version.into(),
@@ -201,21 +201,21 @@ impl ServerMetrics {
     }
 }
 
-fn find<'r>(
-    requests: &'r [RequestCounter],
+fn find_counter<'r>(
+    counters: &'r [RequestCounter],
     kind: RequestKind,
     version: &str,
 ) -> Option<&'r RequestCounter> {
-    let mut same_kind = requests.iter().filter(|requests| requests.kind == kind);
-    same_kind.find(|requests| requests.client_version == version)
+    let mut same_kind = counters.iter().filter(|counter| counter.kind == kind);
+    same_kind.find(|counter| counter.client_version == version)
 }
 
 /// Returns the client version label under which an RPC is counted.
-fn version_label<'v>(requests: &[RequestCounter], kind: RequestKind, version: &'v str) -> &'v str {
-    if find(requests, kind, version).is_some() {
+fn version_label<'v>(counters: &[RequestCounter], kind: RequestKind, version: &'v str) -> &'v str {
+    if find_counter(counters, kind, version).is_some() {
         return version;
     }
-    let same_kind = requests.iter().filter(|requests| requests.kind == kind);
+    let same_kind = counters.iter().filter(|counter| counter.kind == kind);
     if same_kind.count() >= CLIENT_VERSIONS_MAX || version.len() > CLIENT_VERSION_LEN_MAX {
         OTHER_VERSION
     } else {

@@ -23,7 +23,7 @@ use transport_http::{UrlError, net::PeerUrl};
 
 use super::{
     retry::{Failure, REJECTIONS_MAX, requested_delay},
-    steps::text,
+    steps::string_attribute,
 };
 use crate::metrics::declared::DROPPED_SPANS;
 
@@ -42,7 +42,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(300);
 
 const EXPORT_PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
 
-/// Spans that wait for the exporter.
+/// Spans waiting to be exported.
 pub(super) struct SpanQueue {
     pending: Mutex<PendingSpans>,
     /// Signals that a full batch is ready.
@@ -57,7 +57,7 @@ struct PendingSpans {
 }
 
 impl SpanQueue {
-    /// Adds a span, or drops it if there is no room.
+    /// Adds a span, or drops it if the queue is full.
     pub(super) fn push(&self, span: Span) {
         let bytes = span.encoded_len();
         let mut pending = self.pending.lock();
@@ -99,8 +99,8 @@ pub struct Exporter {
     unsent: Vec<Span>,
     /// How often the collector has rejected the current batch.
     rejections: u32,
-    /// The delay that the collector asked for in its last response.
-    delay: Option<Duration>,
+    /// The retry delay that the collector requested in its last response.
+    retry_delay: Option<Duration>,
 }
 
 impl Exporter {
@@ -124,9 +124,15 @@ impl Exporter {
             batch_ready: Notify::new(),
             dropped: DROPPED_SPANS.counter(recorder, &[]),
         };
-        let mut attributes = vec![text("service.name", config.service_name.as_bytes())];
+        let mut attributes = vec![string_attribute(
+            "service.name",
+            config.service_name.as_bytes(),
+        )];
         if !config.instance_id.is_empty() {
-            attributes.push(text("service.instance.id", config.instance_id.as_bytes()));
+            attributes.push(string_attribute(
+                "service.instance.id",
+                config.instance_id.as_bytes(),
+            ));
         }
         Ok(Exporter {
             queue: Arc::new(queue),
@@ -139,7 +145,7 @@ impl Exporter {
             client: client.with_retry_timeout(Duration::ZERO),
             unsent: Vec::new(),
             rejections: 0,
-            delay: None,
+            retry_delay: None,
         })
     }
 
@@ -165,7 +171,7 @@ impl Exporter {
                 }
                 is_reachable = result.is_ok();
                 if !is_reachable {
-                    time::sleep(INTERVAL.max(self.delay.unwrap_or_default())).await;
+                    time::sleep(INTERVAL.max(self.retry_delay.unwrap_or_default())).await;
                 }
             }
         };
@@ -190,7 +196,7 @@ impl Exporter {
                 return Ok(());
             }
             let (result, details) = status_details::capture(self.export(self.request())).await;
-            self.delay = details.as_deref().and_then(requested_delay);
+            self.retry_delay = details.as_deref().and_then(requested_delay);
             result.inspect_err(|error| self.drop_unless_retryable(error))?;
             self.unsent.clear();
         }
@@ -198,7 +204,7 @@ impl Exporter {
 
     /// Drops the current batch after a failed export, unless it should be sent again.
     fn drop_unless_retryable(&mut self, error: &Error) {
-        let should_retry = match Failure::classify(error, self.delay.is_some()) {
+        let should_retry = match Failure::classify(error, self.retry_delay.is_some()) {
             Failure::Outage => true,
             Failure::Retryable => {
                 self.rejections += 1;
@@ -304,7 +310,7 @@ mod tests {
             }
             assert_eq!(attempts, expected, "{code:?}");
             let delay = delay_seconds.map(|seconds| Duration::from_secs(seconds.into()));
-            assert_eq!(exporter.delay, delay, "{code:?}");
+            assert_eq!(exporter.retry_delay, delay, "{code:?}");
             let dropped = format!("{} 1\n", DROPPED_SPANS.name);
             assert_eq!(
                 metrics.render().contains(&dropped),

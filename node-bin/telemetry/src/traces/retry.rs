@@ -8,7 +8,7 @@ use prost::Message;
 /// Maximum number of times that a batch may be rejected. A batch that the collector never accepts would otherwise block
 /// all later spans. Attempts during an outage do not count.
 pub(super) const REJECTIONS_MAX: u32 = 6;
-/// Maximum delay that a collector can ask for.
+/// Maximum retry delay that a collector can request.
 const DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// What the failure of an export means for its batch.
@@ -88,7 +88,7 @@ struct Delay {
 pub(super) mod tests {
     use super::*;
 
-    /// Encodes a status that asks for this delay.
+    /// Encodes a status that requests this retry delay.
     pub(crate) fn throttling_status(seconds: i64) -> Vec<u8> {
         let retry_delay = Some(Delay { seconds, nanos: 0 });
         let detail = Detail {

@@ -34,28 +34,28 @@ fn attribute(key: &str, value: Value) -> KeyValue {
 }
 
 /// Builds a string attribute. Invalid UTF-8 is replaced, because a collector would reject it.
-pub(super) fn text(key: &str, value: &[u8]) -> KeyValue {
+pub(super) fn string_attribute(key: &str, value: &[u8]) -> KeyValue {
     let value = &value[..value.len().min(TEXT_BYTES_MAX)];
     let value = String::from_utf8_lossy(value).into_owned();
     attribute(key, Value::StringValue(value))
 }
 
-pub(super) fn number(key: &str, value: i64) -> KeyValue {
+pub(super) fn int_attribute(key: &str, value: i64) -> KeyValue {
     attribute(key, Value::IntValue(value))
 }
 
-fn flag(key: &str, value: bool) -> KeyValue {
+fn bool_attribute(key: &str, value: bool) -> KeyValue {
     attribute(key, Value::BoolValue(value))
 }
 
-fn count<T>(key: &str, items: &[T]) -> KeyValue {
-    number(key, items.len() as i64)
+fn len_attribute<T>(key: &str, items: &[T]) -> KeyValue {
+    int_attribute(key, items.len() as i64)
 }
 
 impl Step for RangeRequest {
     fn describe(&self) -> (&'static str, Vec<KeyValue>) {
         let (_, mut attributes) = Streamed(self).describe();
-        attributes.push(flag("keys_only", self.keys_only));
+        attributes.push(bool_attribute("keys_only", self.keys_only));
         ("range", attributes)
     }
 }
@@ -63,11 +63,11 @@ impl Step for RangeRequest {
 impl Step for Streamed<'_> {
     fn describe(&self) -> (&'static str, Vec<KeyValue>) {
         let attributes = vec![
-            text("range_begin", &self.0.key),
-            text("range_end", &self.0.range_end),
-            number("rev", self.0.revision),
-            number("limit", self.0.limit),
-            flag("count_only", self.0.count_only),
+            string_attribute("range_begin", &self.0.key),
+            string_attribute("range_end", &self.0.range_end),
+            int_attribute("rev", self.0.revision),
+            int_attribute("limit", self.0.limit),
+            bool_attribute("count_only", self.0.count_only),
         ];
         ("range_streaming", attributes)
     }
@@ -75,15 +75,15 @@ impl Step for Streamed<'_> {
 
 impl Step for PutRequest {
     fn describe(&self) -> (&'static str, Vec<KeyValue>) {
-        ("put", vec![text("key", &self.key)])
+        ("put", vec![string_attribute("key", &self.key)])
     }
 }
 
 impl Step for DeleteRangeRequest {
     fn describe(&self) -> (&'static str, Vec<KeyValue>) {
         let attributes = vec![
-            text("range_begin", &self.key),
-            text("range_end", &self.range_end),
+            string_attribute("range_begin", &self.key),
+            string_attribute("range_end", &self.range_end),
         ];
         ("delete_range", attributes)
     }
@@ -101,14 +101,14 @@ impl Step for TxnRequest {
             _ => None,
         });
         let attributes = vec![
-            text("compare_first_key", first_compare_key.unwrap_or_default()),
-            text("success_first_key", first_key.unwrap_or_default()),
-            text("success_first_type", first.map_or("", op_type).as_bytes()),
-            number("success_first_lease", first_lease.unwrap_or(-1)),
-            count("compare_len", &self.compare),
-            count("success_len", &self.success),
-            count("failure_len", &self.failure),
-            flag("read_only", is_read_only(self)),
+            string_attribute("compare_first_key", first_compare_key.unwrap_or_default()),
+            string_attribute("success_first_key", first_key.unwrap_or_default()),
+            string_attribute("success_first_type", first.map_or("", op_type).as_bytes()),
+            int_attribute("success_first_lease", first_lease.unwrap_or(-1)),
+            len_attribute("compare_len", &self.compare),
+            len_attribute("success_len", &self.success),
+            len_attribute("failure_len", &self.failure),
+            bool_attribute("read_only", is_read_only(self)),
         ];
         ("txn", attributes)
     }
@@ -135,8 +135,8 @@ fn op_type(operation: &Op) -> &'static str {
 impl Step for CompactionRequest {
     fn describe(&self) -> (&'static str, Vec<KeyValue>) {
         let attributes = vec![
-            flag("is_physical", self.physical),
-            number("rev", self.revision),
+            bool_attribute("is_physical", self.physical),
+            int_attribute("rev", self.revision),
         ];
         ("compact", attributes)
     }
@@ -144,32 +144,32 @@ impl Step for CompactionRequest {
 
 impl Step for LeaseGrantRequest {
     fn describe(&self) -> (&'static str, Vec<KeyValue>) {
-        let attributes = vec![number("id", self.id), number("ttl", self.ttl)];
+        let attributes = vec![int_attribute("id", self.id), int_attribute("ttl", self.ttl)];
         ("lease_grant", attributes)
     }
 }
 
 impl Step for LeaseRevokeRequest {
     fn describe(&self) -> (&'static str, Vec<KeyValue>) {
-        ("lease_revoke", vec![number("id", self.id)])
+        ("lease_revoke", vec![int_attribute("id", self.id)])
     }
 }
 
 impl Step for LeaseKeepAliveRequest {
     fn describe(&self) -> (&'static str, Vec<KeyValue>) {
-        ("lease_renew", vec![number("id", self.id)])
+        ("lease_renew", vec![int_attribute("id", self.id)])
     }
 }
 
 impl Step for WatchCreateRequest {
     fn describe(&self) -> (&'static str, Vec<KeyValue>) {
         let attributes = vec![
-            text("key", &self.key),
-            text("range_end", &self.range_end),
-            number("start_rev", self.start_revision),
-            flag("progress_notify", self.progress_notify),
-            flag("prev_kv", self.prev_kv),
-            flag("fragment", self.fragment),
+            string_attribute("key", &self.key),
+            string_attribute("range_end", &self.range_end),
+            int_attribute("start_rev", self.start_revision),
+            bool_attribute("progress_notify", self.progress_notify),
+            bool_attribute("prev_kv", self.prev_kv),
+            bool_attribute("fragment", self.fragment),
         ];
         ("watch", attributes)
     }

@@ -31,14 +31,14 @@ fn the_doctor_reads_metrics_and_the_certificate_over_tls() {
 #[ignore = "needs curl"]
 fn neither_doctor_nor_the_console_leaks_tls_protected_data() {
     let files = TlsFiles::new(&Authority::new("ca"), LEAF);
-    let plain = TcpListener::bind("127.0.0.1:0").unwrap();
-    let metrics = Ports::free().metrics;
+    let plaintext_listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let metrics_port = Ports::free().metrics;
     let mut flags = mutual_tls_flags(&files);
     flags.push(format!(
         "--advertise-client-urls={}",
-        url(plain.local_addr().unwrap().port())
+        url(plaintext_listener.local_addr().unwrap().port())
     ));
-    flags.push(format!("--listen-metrics-urls={}", url(metrics)));
+    flags.push(format!("--listen-metrics-urls={}", url(metrics_port)));
     let server = TlsMember::start(&flags);
     let endpoint = server.url("");
     let flags = certificate_flags(&files);
@@ -52,15 +52,19 @@ fn neither_doctor_nor_the_console_leaks_tls_protected_data() {
         &endpoint,
     ];
     tool_output(&[&doctor[..], &as_strs(&flags)].concat());
-    plain.set_nonblocking(true).unwrap();
-    assert!(plain.accept().is_err(), "the plain URL was dialled");
+    plaintext_listener.set_nonblocking(true).unwrap();
+    assert!(
+        plaintext_listener.accept().is_err(),
+        "the plain URL was dialled"
+    );
 
     // This is kubeadm's layout. A client certificate grants access to the member names, and the plaintext port never
     // serves them.
     let curl = Curl::find();
     let response = curl.request(&server.url("/console/data"), &as_strs(&flags));
     assert!(response.unwrap().body.contains(r#""observer":"m""#));
-    let data: serde_json::Value = serde_json::from_str(&get(metrics, "/console/data").1).unwrap();
+    let data: serde_json::Value =
+        serde_json::from_str(&get(metrics_port, "/console/data").1).unwrap();
     let local_member = &data["members"][0];
     assert!(
         local_member["id"].is_string() && local_member["name"] == local_member["id"],
@@ -163,12 +167,12 @@ fn the_console_reads_the_metrics_of_another_member_over_tls() {
 #[test]
 fn doctor_reports_unauthenticated_https_and_an_expired_certificate() {
     let authority = Authority::new("ca");
-    let expired = Leaf {
+    let expired_leaf = Leaf {
         expired: true,
         ..LEAF
     };
     let files = TlsFiles::new(&authority, LEAF);
-    let expired_files = TlsFiles::new(&authority, expired);
+    let expired_files = TlsFiles::new(&authority, expired_leaf);
     let peer_flags = [
         flag("peer-cert-file", &expired_files.path("cert.pem")),
         flag("peer-key-file", &expired_files.path("key.pem")),

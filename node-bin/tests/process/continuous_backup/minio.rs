@@ -27,10 +27,10 @@ fn find_binary() -> PathBuf {
     let dirs = [target.join("minio/bin")]
         .into_iter()
         .chain(env::split_paths(&path));
-    let found = dirs
+    let binary = dirs
         .map(|dir| dir.join("minio"))
         .find(|file| file.is_file());
-    found.expect(
+    binary.expect(
             "minio is not installed; run `micromamba create -p target/minio -c conda-forge minio-server`",
         )
 }
@@ -70,16 +70,18 @@ impl Minio {
             curl,
             dir,
         };
-        let unsigned = "x-amz-content-sha256: UNSIGNED-PAYLOAD";
-        let create = [
+        let unsigned_payload_header = "x-amz-content-sha256: UNSIGNED-PAYLOAD";
+        let create_bucket_args = [
             "-XPUT",
             "-H",
-            unsigned,
+            unsigned_payload_header,
             "-H",
             "x-amz-bucket-object-lock-enabled: true",
         ];
         eventually_slow("serving S3", || {
-            minio.signed_request("s3", "/backups", &create).is_some()
+            minio
+                .signed_request("s3", "/backups", &create_bucket_args)
+                .is_some()
         });
         minio
     }

@@ -40,7 +40,7 @@ fn writes_continue_while_the_bucket_hangs_and_a_new_history_follows() {
     let minio = Minio::start(None);
     let credentials = minio.credentials_for(&["s3:GetObject", "s3:ListBucket"]);
     let backup = backup_in(&minio, &credentials);
-    let mut member = backup.start_alone();
+    let mut member = backup.start_single_member();
     eventually("denied", || failure_count(&member, "denied") > 0.0);
     assert_eq!(member.metric(COVERED_METRIC), Some(0.0));
     // The member rereads the credentials file.
@@ -90,12 +90,12 @@ fn a_bucket_over_tls_needs_a_trusted_certificate() {
     assert!(error.contains("certificate"), "{error}");
     let bundle = dir.path().join("comes after the start");
     (backup.variables).push(("AWS_CA_BUNDLE", bundle.display().to_string()));
-    let member = backup.start_alone();
+    let member = backup.start_single_member();
     eventually("reported", || failure_count(&member, "bucket") > 0.0);
     fs::hard_link(&certificate, bundle).unwrap();
     wait_until_backed_up(&member);
     drop(member);
-    let member = backup.start_alone();
+    let member = backup.start_single_member();
     wait_until_backed_up(&member);
     // MinIO closes each connection on which it rejects `info`.
     assert_eq!(failure_count(&member, "bucket"), 0.0);
@@ -109,7 +109,7 @@ fn a_new_history_starts_when_the_bucket_comes_back_empty() {
     let minio = Minio::start(None);
     let credentials = minio.credentials_for(&["s3:*"]);
     let backup = backup_in(&minio, &credentials);
-    let member = backup.start_alone();
+    let member = backup.start_single_member();
     wait_until_backed_up(&member);
     // Without credentials the member uploads nothing, so no request is in progress while the bucket is emptied.
     let moved_credentials = credentials.with_extension("aside");

@@ -30,7 +30,7 @@ fn spawn_standalone(cluster: &Cluster, name: &str, flags: &[&str]) -> MemberProc
 fn the_cluster_id_comes_from_the_flag_and_not_from_a_connecting_peer() {
     let (cluster, members) = cluster_with_last_stopped();
     let before = list_members(&members[0]);
-    let old_id = fetch_last_id(&members[0]);
+    let old_id = fetch_last_member_id(&members[0]);
     let wipe = || fs::remove_dir_all(cluster.default_data_dir(2)).unwrap();
     let id = cluster_id(&members[0]);
     wipe();
@@ -64,16 +64,16 @@ fn a_late_initial_member_gets_its_id_and_first_entries_from_the_others() {
     let mut second = spawn(&cluster, 1);
     second.wait_for_log("healing: joining as a member that has never started");
     second.wait_for_log(SERVING);
-    let id = fetch_last_id(&second);
+    let id = fetch_last_member_id(&second);
     spawn(&cluster, 2).wait_for_log(SERVING);
-    assert_eq!(fetch_last_id(&second), id);
+    assert_eq!(fetch_last_member_id(&second), id);
 }
 
 #[test]
 fn two_empty_members_do_not_outvote_the_last_copy() {
     let (cluster, mut members) = cluster_with_last_stopped();
     members.clear();
-    let mut wiped = [0, 1].map(|index| {
+    let mut wiped_members = [0, 1].map(|index| {
         fs::rename(
             cluster.default_data_dir(index),
             cluster.default_data_dir(index + 5),
@@ -81,14 +81,14 @@ fn two_empty_members_do_not_outvote_the_last_copy() {
         .unwrap();
         spawn(&cluster, index)
     });
-    wait_for_readyz_failure(&wiped[0], "needs all initial members");
+    wait_for_readyz_failure(&wiped_members[0], "needs all initial members");
     let _last = spawn(&cluster, 2);
-    wait_for_readyz_failure(&wiped[0], "Quorum loss");
-    wait_for_readyz_failure(&wiped[1], "Quorum loss");
+    wait_for_readyz_failure(&wiped_members[0], "Quorum loss");
+    wait_for_readyz_failure(&wiped_members[1], "Quorum loss");
     assert_eq!(file_names(&cluster.default_data_dir(2)), ["member"]);
 
     // The original volumes turn out to have been mounted late.
-    for (index, member) in wiped.iter_mut().enumerate() {
+    for (index, member) in wiped_members.iter_mut().enumerate() {
         fs::rename(
             cluster.default_data_dir(index + 5),
             cluster.default_data_dir(index),
@@ -126,8 +126,8 @@ fn a_healing_learner_is_not_ready_and_starting_on_the_old_volume_fails() {
     let mut command = with_self_heal(cluster.command(2));
     command.arg("--unsafe-upkeep-speed=1");
     command.env("NOTIFY_SOCKET", &systemd.path);
-    let mut healed = MemberProcess::spawn(command, cluster.ports[2]);
-    healed.wait_for_log("published local member to cluster through raft");
+    let mut healing_member = MemberProcess::spawn(command, cluster.ports[2]);
+    healing_member.wait_for_log("published local member to cluster through raft");
     let probe_passes = |path| get(cluster.ports[2].metrics, path).0 == 200;
     assert!(!probe_passes("/health") && !probe_passes("/readyz?exclude=non_learner"));
     assert!(probe_passes("/livez") && probe_passes("/health?serializable=true"));
@@ -137,9 +137,9 @@ fn a_healing_learner_is_not_ready_and_starting_on_the_old_volume_fails() {
             .iter()
             .all(|member| !member.is_learner)
     );
-    healed.wait_for_log(HEALED);
+    healing_member.wait_for_log(HEALED_MESSAGE);
     eventually("healthy", || probe_passes("/health"));
-    drop(healed);
+    drop(healing_member);
 
     let record = fs::read(dir.join("member.healed")).unwrap();
     fs::remove_dir_all(&dir).unwrap();
@@ -154,15 +154,15 @@ fn a_healing_learner_is_not_ready_and_starting_on_the_old_volume_fails() {
 #[test]
 fn a_member_removed_by_an_operator_exits_successfully() {
     let (cluster, members) = cluster_with_last_stopped();
-    let mut last = spawn(&cluster, 2);
-    last.wait_for_log(SERVING);
-    let id = fetch_last_id(&members[0]);
+    let mut last_member = spawn(&cluster, 2);
+    last_member.wait_for_log(SERVING);
+    let id = fetch_last_member_id(&members[0]);
     eventually("removed", || {
         // Ignore the response; the member list shows whether the removal succeeded.
         let _ = members[0].call(MemberRemoveRequest { id });
         list_members(&members[0]).len() == 2
     });
-    assert_eq!(last.wait_for_exit().1, Some(0));
+    assert_eq!(last_member.wait_for_exit().1, Some(0));
 }
 
 /// Runs the last member until it has started. `restore_files` is called between its first start, which fails, and the
@@ -194,7 +194,9 @@ fn files_that_appear_just_after_a_failed_start_are_not_moved_aside() {
     let moved_dir = cluster.default_data_dir(3);
     fs::rename(&dir, &moved_dir).unwrap();
     start_with_late_files(&cluster, || fs::rename(&moved_dir, &dir).unwrap());
-    let intact = fs::read(dir.join(DB_PATH)).unwrap();
+    let intact_db = fs::read(dir.join(DB_PATH)).unwrap();
     fs::write(dir.join(DB_PATH), [0; 8192]).unwrap();
-    start_with_late_files(&cluster, || fs::write(dir.join(DB_PATH), &intact).unwrap());
+    start_with_late_files(&cluster, || {
+        fs::write(dir.join(DB_PATH), &intact_db).unwrap()
+    });
 }

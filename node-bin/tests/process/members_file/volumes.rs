@@ -1,4 +1,4 @@
-//! Volumes that are left over, cloned, rolled back or restored.
+//! Tests of `--members-file` with volumes that are left over, cloned, rolled back or restored.
 
 use std::net::TcpListener;
 
@@ -23,7 +23,7 @@ impl Machines {
 }
 
 #[test]
-fn leftover_volumes_yield_permanently_and_do_not_block_the_cluster() {
+fn members_on_leftover_volumes_stay_unready_and_do_not_block_the_cluster() {
     let machines = Machines::with_members(&[1, 2]);
     drop(machines.start([1, 2]));
     machines.write_members_file(&[0]);
@@ -31,7 +31,7 @@ fn leftover_volumes_yield_permanently_and_do_not_block_the_cluster() {
     machines.write_members_file(&[0, 1, 2, 3]);
     wait_for_readyz_failure(&machines.spawn(1), "was serving first");
 
-    // n1 has the conflict on disk, and n2 learns of it from n1.
+    // n1 has recorded the conflict on disk, and n2 learns about it from n1.
     n0.terminate();
     let n1 = machines.spawn(1);
     wait_for_readyz_failure(&n1, "was serving first");
@@ -44,39 +44,39 @@ fn leftover_volumes_yield_permanently_and_do_not_block_the_cluster() {
 #[test]
 fn an_operator_clears_a_conflict_by_naming_the_cluster_or_emptying_the_other() {
     let mut machines = Machines::with_members(&[0]);
-    let cluster = ids(&machines.start([0])[0]).0;
+    let cluster_id = ids(&machines.start([0])[0]).0;
     machines.write_members_file(&[0, 1]);
     let cause_conflict = |machines: &Machines| {
         let foreign_member =
             MemberProcess::start(machines.command_without_file(1), machines.ports[1]);
         wait_for_readyz_failure(
             &machines.spawn(0),
-            &format!("{cluster:x} and {:x}", ids(&foreign_member).0),
+            &format!("{cluster_id:x} and {:x}", ids(&foreign_member).0),
         );
     };
     cause_conflict(&machines);
     machines
         .flags
-        .push(format!("--self-heal-cluster-id={cluster:x}"));
+        .push(format!("--self-heal-cluster-id={cluster_id:x}"));
     drop(machines.start([0]));
     machines.flags.pop();
     drop(machines.start([0]));
 
     cause_conflict(&machines);
     fs::remove_dir_all(machines.path("n1")).unwrap();
-    assert_eq!(ids(&machines.start([0, 1])[1]).0, cluster);
+    assert_eq!(ids(&machines.start([0, 1])[1]).0, cluster_id);
 }
 
 #[test]
 fn unlisting_a_stray_server_clears_its_conflict() {
     let machines = Machines::with_members(&[0, 1]);
     drop(machines.start([0, 1]));
-    let stray = MemberProcess::start(machines.command_without_file(2), machines.ports[2]);
+    let stray_member = MemberProcess::start(machines.command_without_file(2), machines.ports[2]);
     machines.write_members_file(&[0, 1, 2]);
     for index in [0, 1] {
         wait_for_readyz_failure(&machines.spawn(index), "was serving first");
     }
-    drop(stray);
+    drop(stray_member);
     fs::remove_file(machines.path("members")).unwrap();
     let mut members = [0, 1].map(|index| machines.spawn(index));
     for member in &members {
@@ -91,7 +91,7 @@ fn unlisting_a_stray_server_clears_its_conflict() {
 #[test]
 fn a_reinstalled_cluster_forms_after_its_members_have_seen_the_old_one() {
     let machines = Machines::with_members(&[0, 1, 2]);
-    let [_, _, last] = machines.start([0, 1, 2]);
+    let [_, _, last_member] = machines.start([0, 1, 2]);
     let reinstall = |index| {
         fs::remove_dir_all(machines.path(&format!("n{index}"))).unwrap();
         machines.spawn(index)
@@ -100,7 +100,7 @@ fn a_reinstalled_cluster_forms_after_its_members_have_seen_the_old_one() {
     for member in &members {
         wait_for_readyz_failure(member, "waiting for a leader");
     }
-    drop(last);
+    drop(last_member);
     wait_for_readyz_failure(&members[0], "and no empty member there since");
     members.push(reinstall(2));
     for member in &mut members {
@@ -121,7 +121,7 @@ fn a_former_leader_that_restarts_last_is_not_ahead_of_its_cluster() {
 }
 
 #[test]
-fn a_stray_member_without_a_quorum_yields_even_if_it_starts_first() {
+fn a_stray_member_without_a_quorum_stops_serving_even_if_it_starts_first() {
     let machines = Machines::with_members(&[2, 3]);
     drop(machines.start([2, 3]));
     machines.write_members_file(&[0, 1]);
@@ -129,28 +129,28 @@ fn a_stray_member_without_a_quorum_yields_even_if_it_starts_first() {
         member.terminate();
     }
     machines.write_members_file(&[0, 1, 2]);
-    let mut stray = machines.spawn(2);
+    let mut stray_member = machines.spawn(2);
     eventually_slow("serves local reads", || {
-        stray.call(StatusRequest {}).is_ok()
+        stray_member.call(StatusRequest {}).is_ok()
     });
     assert_eq!(
-        stray.put("key", "value").unwrap_err().message(),
+        stray_member.put("key", "value").unwrap_err().message(),
         "etcdserver: no leader"
     );
-    let _live = machines.start([0, 1]);
-    wait_for_readyz_failure(&stray, "was serving first");
-    stray.wait_for_log("members file: restarting the member to disconnect its clients");
+    let _live_members = machines.start([0, 1]);
+    wait_for_readyz_failure(&stray_member, "was serving first");
+    stray_member.wait_for_log("members file: restarting the member to disconnect its clients");
 }
 
 #[test]
-fn an_unusable_file_does_not_hide_another_cluster() {
+fn a_conflicting_cluster_is_detected_even_without_the_members_file() {
     let machines = Machines::with_members(&[0, 1]);
     for mut member in machines.start([0, 1]) {
         member.terminate();
     }
     fs::remove_dir_all(machines.path("n0")).unwrap();
     machines.write_members_file(&[0]);
-    let _live = machines.start([0]);
+    let _live_members = machines.start([0]);
     fs::remove_file(machines.path("members")).unwrap();
     wait_for_readyz_failure(&machines.spawn(1), "was serving first");
 }
@@ -160,7 +160,7 @@ fn a_clone_never_connects_to_the_original_cluster() {
     let mut machines = Machines::with_members(&[0, 1]);
     drop(machines.start([0, 1]));
     copy_dir(&machines.path("n0"), &machines.path("n2"));
-    let original =
+    let original_peer_listener =
         TcpListener::bind(url(machines.ports[1].peer).trim_start_matches("http://")).unwrap();
     machines.write_members_file(&[2, 3]);
     wait_for_readyz_failure(&machines.spawn(2), "belongs to member");
@@ -168,8 +168,8 @@ fn a_clone_never_connects_to_the_original_cluster() {
     machines.assert_exits_with(2, "etcdutl repair");
     machines.flags.push("--force-new-cluster".into());
     machines.assert_exits_with(2, "etcdutl repair");
-    original.set_nonblocking(true).unwrap();
-    assert!(original.accept().is_err());
+    original_peer_listener.set_nonblocking(true).unwrap();
+    assert!(original_peer_listener.accept().is_err());
 }
 
 #[test]
@@ -201,11 +201,11 @@ fn a_volume_from_before_a_scale_up_does_not_serve_alone() {
     machines.flags[0] = "--unsafe-upkeep-speed=1".into();
     // An empty member cannot tell whether n0 is outdated.
     machines.write_members_file(&[0, 1, 2]);
-    let empty = machines.spawn(2);
-    wait_for_readyz_failure(&empty, "no cluster was found");
+    let empty_member = machines.spawn(2);
+    wait_for_readyz_failure(&empty_member, "no cluster was found");
     let mut n0 = machines.spawn(0);
     wait_for_readyz_failure(&n0, "in case this member's data is outdated");
-    drop(empty);
+    drop(empty_member);
     // n1 needs the vote of n0, which must not elect itself.
     let [n1] = machines.start([1]);
     n0.wait_for_log(SERVING);
@@ -250,7 +250,7 @@ fn a_snapshot_with_users_gets_the_root_password() {
         .with_file("--initial-snapshot-file", "snapshot")
         .with_file("--initial-root-password-file", "password");
     fs::write(machines.path("password"), "secret").unwrap();
-    let source = MemberProcess::fresh(&["--bcrypt-cost=4"]);
+    let source = MemberProcess::start_in_temp_dir(&["--bcrypt-cost=4"]);
     source.etcdctl("user add app:app");
     source.etcdctl("user add root --no-password");
     source.etcdctl(&format!(

@@ -44,14 +44,14 @@ const LOCAL_ID: MemberId = MemberId(1);
 pub(super) struct Model {
     pub history: Vec<Keys>,
     /// The revision of the last entry that a repair must apply.
-    pub committed: i64,
+    pub committed_revision: i64,
     /// Each revision with each lease (0 for none) and number of roles that it has had.
     pub summaries: BTreeSet<StateSummary>,
     /// The database file after each commit.
     pub db_versions: Vec<Vec<u8>>,
-    roles: usize,
+    role_count: usize,
     lease: i64,
-    compacted: i64,
+    compact_revision: i64,
 }
 
 impl Model {
@@ -71,9 +71,9 @@ impl Model {
         let lease = if rng.random_bool(0.2) { self.lease } else { 0 };
         let put = request::leased_put(&key, &value, lease);
         let request = match rng.random_range(0..40) {
-            0 if revision - 5 > self.compacted => {
-                self.compacted = revision - 5;
-                Request::Compaction(request::compaction(self.compacted))
+            0 if revision - 5 > self.compact_revision => {
+                self.compact_revision = revision - 5;
+                Request::Compaction(request::compaction(self.compact_revision))
             }
             1..3 if self.lease == 0 => {
                 self.lease = revision;
@@ -85,15 +85,15 @@ impl Model {
                 Request::LeaseRevoke(LeaseRevokeRequest { id })
             }
             39 => {
-                self.roles += 1;
-                let name = format!("role{}", self.roles).into();
+                self.role_count += 1;
+                let name = format!("role{}", self.role_count).into();
                 Request::AuthRoleAdd(AuthRoleAddRequest { name })
             }
             3..8 => {
                 keys.remove(&key);
                 Request::DeleteRange(request::delete(key, ""))
             }
-            // It creates the key only if that does not exist.
+            // A transaction that creates the key only if it does not exist.
             8..16 => {
                 keys.entry(key.clone())
                     .or_insert((value, revision + 1, lease));
@@ -109,7 +109,7 @@ impl Model {
             self.history.push(keys);
         }
         self.summaries
-            .insert((self.revision(), self.lease, self.roles));
+            .insert((self.revision(), self.lease, self.role_count));
         request
     }
 }
@@ -163,12 +163,12 @@ pub(super) fn write(dir: &Path, seed: u64) -> Model {
     let mut state = HardState { term: 2, ..state };
     let mut model = Model {
         history: vec![Keys::new(); 2],
-        committed: 0,
+        committed_revision: 0,
         summaries: [(1, 0, 0)].into(),
         db_versions: Vec::new(),
-        roles: 0,
+        role_count: 0,
         lease: 0,
-        compacted: 0,
+        compact_revision: 0,
     };
     for round in 0..8 {
         for _ in 0..rng.random_range(5..30) {
@@ -217,12 +217,12 @@ pub(super) fn write(dir: &Path, seed: u64) -> Model {
             store.image().unwrap().write_to(&mut file.unwrap()).unwrap();
         }
     }
-    model.committed = model.revision();
+    model.committed_revision = model.revision();
     let last =
         [1, 2].map(|offset| entry(state.term, state.commit + offset, &model.next_request(rng)));
     wal.append(None, &last).unwrap();
     if is_single_member {
-        model.committed = model.revision();
+        model.committed_revision = model.revision();
     }
     wal.close().unwrap();
     store.close().unwrap();

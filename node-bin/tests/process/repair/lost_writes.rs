@@ -12,21 +12,23 @@ use super::{DB, Files, PAGE, generate_files, repair, seeds, verified_revision};
 
 /// A hash of the rows of the newest state; `None` if its structure is corrupt.
 fn hash_rows(db: &[u8]) -> Option<u64> {
-    let remains = SalvageFile::with_disk(MemoryDisk::new(db.to_vec())).ok()?;
-    let mut walk = remains.walk();
+    let salvage_file = SalvageFile::with_disk(MemoryDisk::new(db.to_vec())).ok()?;
+    let mut walk = salvage_file.walk();
     let mut hasher = DefaultHasher::new();
     walk.visit_rows(
-        *remains.bucket_list_roots().first()?,
+        *salvage_file.bucket_list_roots().first()?,
         &mut |_, key, value| (key, value).hash(&mut hasher),
     );
     walk.gaps.is_empty().then(|| hasher.finish())
 }
 
-/// The files with this database, and with no other state to compare it with.
+/// A copy of the files with this database, and without any other state (older meta page, received database) to compare
+/// it with.
 fn with_only_db(intact: &Files, mut db: Vec<u8>) -> Files {
-    let txid_of = |meta: usize| u64::from_le_bytes(*db[meta * PAGE + 64..].first_chunk().unwrap());
-    let older = usize::from(txid_of(1) < txid_of(0));
-    db[older * PAGE..][..PAGE].fill(0);
+    let read_txid =
+        |meta: usize| u64::from_le_bytes(*db[meta * PAGE + 64..].first_chunk().unwrap());
+    let older_meta = usize::from(read_txid(1) < read_txid(0));
+    db[older_meta * PAGE..][..PAGE].fill(0);
     let mut files = intact.clone();
     files.retain(|path, _| !path.to_str().unwrap().ends_with(".snap.db"));
     files.insert(DB.into(), db);
@@ -39,14 +41,14 @@ fn a_stale_page_that_fits_into_its_tree_is_not_reported_as_intact() {
     // The first WAL segments of these seeds are purged.
     for seed in seeds().filter(|seed| seed % 4 >= 2) {
         let (intact, model) = generate_files(seed);
-        for (commit, new) in model.db_versions.iter().enumerate().rev().take(4) {
+        for (commit, new_db) in model.db_versions.iter().enumerate().rev().take(4) {
             let pages = model.db_versions[..commit].iter();
             let pages: BTreeSet<_> = pages
                 .flat_map(|old| old.chunks(PAGE).enumerate().skip(2))
                 .collect();
-            let expected_hash = hash_rows(new);
+            let expected_hash = hash_rows(new_db);
             for (number, old) in pages {
-                let mut db = new.clone();
+                let mut db = new_db.clone();
                 let Some(page) = db.chunks_mut(PAGE).nth(number).filter(|page| *page != old) else {
                     continue;
                 };
@@ -55,7 +57,7 @@ fn a_stale_page_that_fits_into_its_tree_is_not_reported_as_intact() {
                     let case = format!("seed {seed}, commit {commit}, page {number}");
                     let revision = verified_revision(&with_only_db(&intact, db), &model, &case);
                     assert!(
-                        revision.is_none_or(|revision| revision == model.committed),
+                        revision.is_none_or(|revision| revision == model.committed_revision),
                         "{case}"
                     );
                     trials += 1;
@@ -77,7 +79,7 @@ fn each_database_covered_by_the_wal_is_verified_as_intact() {
                 report.contains("Verified: the database matches"),
                 "{report}"
             );
-            assert_eq!(output.unwrap().0.0, model.committed, "{report}");
+            assert_eq!(output.unwrap().0.0, model.committed_revision, "{report}");
         }
     }
 }

@@ -25,12 +25,12 @@ pub(super) fn without_checksums(intact: &Files, change: impl Fn(&mut [u8])) -> F
 
 /// Removes the byte before the first key of a leaf, which marks the leaf as having a checksum.
 pub(super) fn remove_checksum_marker(leaf: &mut [u8]) {
-    let rows = 16 + 16 * usize::from(u16::from_le_bytes([leaf[10], leaf[11]]));
-    for element in leaf[16..rows].chunks_mut(16) {
+    let rows_offset = 16 + 16 * usize::from(u16::from_le_bytes([leaf[10], leaf[11]]));
+    for element in leaf[16..rows_offset].chunks_mut(16) {
         let key_offset = element[4..].first_chunk_mut().unwrap();
         *key_offset = (u32::from_le_bytes(*key_offset) - 1).to_le_bytes();
     }
-    leaf[rows..].rotate_left(1);
+    leaf[rows_offset..].rotate_left(1);
 }
 
 /// Flips `bits` in the byte at `offset` from the start of each occurrence of `text`.
@@ -48,14 +48,14 @@ fn a_changed_role_index_or_bucket_is_not_reported_as_intact() {
     let mut directories = (0..).step_by(4).map(generate_files);
     let found = directories.find(|(_, model)| {
         let mut states = model.summaries.iter();
-        states.any(|(revision, _, roles)| *roles > 0 && *revision < model.committed / 2)
+        states.any(|(revision, _, roles)| *roles > 0 && *revision < model.committed_revision / 2)
     });
     let (intact, model) = found.unwrap();
     let (report, output) = repair(&without_checksums(&intact, |_| {}), &[]);
     assert!(report.contains("gives the same keys, leases"), "{report}");
     let expected = output.unwrap();
     assert!(
-        expected.0.0 == model.committed && expected.0.2 > 0,
+        expected.0.0 == model.committed_revision && expected.0.2 > 0,
         "{:?}",
         expected.0
     );
@@ -91,7 +91,7 @@ fn a_changed_role_index_or_bucket_is_not_reported_as_intact() {
 }
 
 #[test]
-fn the_last_entries_of_one_of_three_members_are_listed_and_applied_on_request() {
+fn uncommitted_entries_are_listed_and_applied_only_with_the_uncommitted_flag() {
     let (files, model) = generate_files(1);
     let (report, _) = repair(&files, &[]);
     assert!(
@@ -112,14 +112,14 @@ fn the_wal_of_another_cluster_is_rejected() {
     for dir in &dirs {
         MemberProcess::start_single(dir.path(), &[]).terminate();
     }
-    let data = format!("--data-dir={}", dirs[0].path().display());
-    let log = format!("--wal-dir={}/member/wal", dirs[1].path().display());
-    let error = tool_error(&["etcdutl", "repair", &data, &log]);
+    let data_dir_flag = format!("--data-dir={}", dirs[0].path().display());
+    let wal_dir_flag = format!("--wal-dir={}/member/wal", dirs[1].path().display());
+    let error = tool_error(&["etcdutl", "repair", &data_dir_flag, &wal_dir_flag]);
     assert!(error.contains("correct --wal-dir"), "{error}");
 }
 
 #[test]
-fn a_running_member_is_noticed_without_its_database() {
+fn a_running_member_is_detected_even_if_its_database_is_missing() {
     let dir = tempfile::tempdir().unwrap();
     let _member = MemberProcess::start_single(dir.path(), &[]);
     fs::remove_file(dir.path().join(DB)).unwrap();
@@ -136,16 +136,16 @@ fn a_running_member_is_noticed_without_its_database() {
 }
 
 #[test]
-fn the_file_is_written_although_the_report_cannot_be_printed() {
+fn the_snapshot_is_written_even_if_stdout_is_closed() {
     let dir = tempfile::tempdir().unwrap();
-    let data = dir.path().join("data");
+    let data_dir = dir.path().join("data");
     let output = dir.path().join("saved.db");
-    directory::write(&data, 0);
+    directory::write(&data_dir, 0);
     let (reader, closed_pipe) = std::io::pipe().unwrap();
     drop(reader);
-    let mut tool = node_bin_command("etcdutl repair --data-dir");
-    tool.arg(&data).arg("--output").arg(&output);
-    let result = tool.stdout(closed_pipe).output().unwrap();
+    let mut command = node_bin_command("etcdutl repair --data-dir");
+    command.arg(&data_dir).arg("--output").arg(&output);
+    let result = command.stdout(closed_pipe).output().unwrap();
     // A process that another test is starting may hold the pipe for a moment. Then the report is printed.
     assert!(
         matches!(result.status.code(), Some(0 | 1)) && output.exists(),

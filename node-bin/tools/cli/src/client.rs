@@ -132,7 +132,7 @@ pub struct Connection {
     max_recv_bytes: usize,
 }
 
-fn no_discovery(domain: &str) -> Result<String, &'static str> {
+fn reject_discovery(domain: &str) -> Result<String, &'static str> {
     match domain {
         "" => Ok(String::new()),
         _ => Err("DNS discovery is not supported; list the members with --endpoints"),
@@ -148,7 +148,7 @@ pub fn all_options() -> Vec<Arg> {
     let connection = Connection::augment_args(Command::new(""))
         .args(string_options.map(|name| Arg::new(name).long(name)))
         .args(switches.map(|name| Arg::new(name).long(name).action(ArgAction::SetTrue)))
-        .args([format, discovery.value_parser(no_discovery)]);
+        .args([format, discovery.value_parser(reject_discovery)]);
     connection.get_arguments().cloned().collect()
 }
 

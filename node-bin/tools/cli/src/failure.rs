@@ -16,7 +16,7 @@ pub struct Failure {
     /// The exit status.
     pub status: u8,
     /// The error message. Nothing is printed if it is empty.
-    pub text: String,
+    pub message: String,
 }
 
 /// The result of an `etcdctl` command.
@@ -24,30 +24,30 @@ pub type Outcome<T = ()> = Result<T, Failure>;
 
 impl Failure {
     /// A failure with this exit status and message.
-    pub fn new(status: u8, text: impl Into<String>) -> Failure {
-        let text = text.into();
-        Failure { status, text }
+    pub fn new(status: u8, message: impl Into<String>) -> Failure {
+        let message = message.into();
+        Failure { status, message }
     }
 
     /// A failure caused by invalid arguments.
-    pub fn arguments(text: impl Into<String>) -> Failure {
-        Failure::new(128, text)
+    pub fn arguments(message: impl Into<String>) -> Failure {
+        Failure::new(128, message)
     }
 
     /// A failure caused by an unsupported option value.
-    pub fn unsupported(text: impl Into<String>) -> Failure {
-        Failure::new(4, text)
+    pub fn unsupported(message: impl Into<String>) -> Failure {
+        Failure::new(4, message)
     }
 
     /// Adds `operation`, a description of the operation that failed, to the error message.
     pub fn context(self, operation: &str) -> Failure {
-        let text = format!("{operation} ({})", self.text);
-        Failure { text, ..self }
+        let message = format!("{operation} ({})", self.message);
+        Failure { message, ..self }
     }
 
     /// A failure to parse standard input.
-    pub fn input(text: impl Into<String>) -> Failure {
-        Failure::new(3, text)
+    pub fn input(message: impl Into<String>) -> Failure {
+        Failure::new(3, message)
     }
 }
 
@@ -102,14 +102,20 @@ pub fn usage_failure(error: clap::Error) -> Failure {
         ),
         ErrorKind::InvalidSubcommand => {
             let name = context(ContextKind::InvalidSubcommand);
-            let text = format!(
+            let message = format!(
                 "unknown command {name:?} for \"etcdctl\"\nRun 'etcdctl --help' for usage."
             );
-            Failure::new(1, text)
+            Failure::new(1, message)
         }
         _ => {
-            let text = values::reword(&error).unwrap_or_else(|| error.to_string());
-            Failure::new(1, text.strip_prefix("error: ").unwrap_or(&text).trim_end())
+            let message = values::reword(&error).unwrap_or_else(|| error.to_string());
+            Failure::new(
+                1,
+                message
+                    .strip_prefix("error: ")
+                    .unwrap_or(&message)
+                    .trim_end(),
+            )
         }
     }
 }

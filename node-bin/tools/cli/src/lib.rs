@@ -87,12 +87,12 @@ fn relax(command: Command, options: &[Arg]) -> Command {
         .filter(|arg| !existing.contains(&arg.get_long()));
     let extra: Vec<Arg> = extra.cloned().collect();
     let is_empty = |variable: &OsStr| env::var_os(variable).is_some_and(|value| value.is_empty());
-    let without_empty = |arg: Arg| match arg.get_env().is_some_and(is_empty) {
+    let ignore_empty_env = |arg: Arg| match arg.get_env().is_some_and(is_empty) {
         true => arg.env(Resettable::Reset),
         false => arg,
     };
     let command = command.args_override_self(true);
-    let command = command.args(extra).mut_args(without_empty);
+    let command = command.args(extra).mut_args(ignore_empty_env);
     command.mut_args(|arg| match arg.get_action() {
         ArgAction::SetTrue => {
             let is_on = !arg.get_default_values().is_empty();
@@ -120,7 +120,7 @@ pub fn init_log() -> Result<(), ToolError> {
 pub fn check_log_init(init_result: Result<(), log::QueuedInitError>) -> Result<(), ToolError> {
     match init_result {
         Ok(()) => log::log_panics(),
-        // The program that embeds this tool has already initialized logging.
+        // The binary that embeds this tool has already initialized logging.
         Err(log::QueuedInitError::Init(log::InitError::Twice)) => {}
         Err(error) => return Err(ToolError::Start(error.to_string())),
     }

@@ -30,7 +30,7 @@ pub fn quoted_key(key: &[u8]) -> String {
 }
 
 /// Replaces control characters with `\xNN`, for output that must otherwise stay as etcdctl prints it.
-pub fn without_controls(text: &str) -> String {
+pub fn escape_control_chars(text: &str) -> String {
     let parts = text.chars().map(|char| {
         let text = char.to_string();
         if char.is_control() {
@@ -82,14 +82,14 @@ mod tests {
     #[test]
     fn only_control_characters_are_escaped_in_a_member_name() {
         assert_eq!(
-            without_controls("a b*é\x1b[2J\n\u{9b}"),
+            escape_control_chars("a b*é\x1b[2J\n\u{9b}"),
             r"a b*é\x1b[2J\x0a\xc2\x9b"
         );
     }
 
     proptest! {
         #[test]
-        fn a_printed_prefix_can_be_pasted_back(bytes: Vec<u8>, text in r"(\\x41|\*|/|.){0,5}", is_hex: bool) {
+        fn a_printed_prefix_round_trips_through_parse_prefix(bytes: Vec<u8>, text in r"(\\x41|\*|/|.){0,5}", is_hex: bool) {
             let prefix = [bytes, text.into_bytes()].concat();
             let printed = KeyFormat { is_hex }.prefix(&prefix);
             prop_assert_eq!(parse_prefix(printed.as_bytes()), prefix);

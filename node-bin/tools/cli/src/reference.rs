@@ -25,9 +25,9 @@ const WORKAROUNDS: [(&str, &str); 3] = [
 ];
 
 /// The completions for all commands and options of a program.
-pub fn completion_script(shell: Shell, mut command: Command, program: &str) -> String {
+pub fn completion_script(shell: Shell, mut command: Command, bin_name: &str) -> String {
     let mut bytes = Vec::new();
-    clap_complete::generate(shell, &mut command, program, &mut bytes);
+    clap_complete::generate(shell, &mut command, bin_name, &mut bytes);
     let script = String::from_utf8_lossy(&bytes).into_owned();
     let apply_workaround =
         |script: String, (pattern, replacement)| script.replace(pattern, replacement);
@@ -35,17 +35,17 @@ pub fn completion_script(shell: Shell, mut command: Command, program: &str) -> S
 }
 
 /// Generates the manual page of a program with subcommands. The options under [`GLOBAL_OPTIONS_HEADING`] appear once, at the end.
-pub fn man_page(program: Command) -> String {
+pub fn man_page(command: Command) -> String {
     let mut page = Vec::new();
-    let name = program.get_name();
+    let name = command.get_name();
     let usage = format!("{name} COMMAND [OPTIONS]");
-    let head = Man::new(program.clone().override_usage(usage)).source(version::BUILD);
+    let head = Man::new(command.clone().override_usage(usage)).source(version::BUILD);
     // Writing to memory cannot fail.
     let _ = head.render_title(&mut page);
     let _ = head.render_name_section(&mut page);
     let _ = head.render_synopsis_section(&mut page);
-    let first = program.get_subcommands().next().cloned();
-    describe_all(program, &mut page);
+    let first = command.get_subcommands().next().cloned();
+    describe_all(command, &mut page);
     if let Some(first) = first {
         let shared = show_only(first, |arg| {
             arg.get_help_heading() == Some(GLOBAL_OPTIONS_HEADING)
@@ -64,12 +64,12 @@ fn show_only(command: Command, is_shown: fn(&Arg) -> bool) -> Command {
 }
 
 /// Appends a section for each of a program's commands to its manual page.
-pub fn describe_all(program: Command, page: &mut Vec<u8>) {
-    let mut program = program
+pub fn describe_all(command: Command, page: &mut Vec<u8>) {
+    let mut command = command
         .disable_help_subcommand(true)
         .disable_help_flag(true);
-    program.build();
-    describe(&program, page);
+    command.build();
+    describe(&command, page);
 }
 
 /// Appends a section for every leaf command.

@@ -121,7 +121,7 @@ fn is_direct(url: &PeerUrl, no_proxy: &str) -> bool {
     let matches_entry = |entry: &str| {
         let (name, port) = split_host_port(entry).unwrap_or((entry, ""));
         let is_host = match (ip, name.strip_prefix("*.").or(name.strip_prefix('.'))) {
-            (Some(ip), _) => is_within(ip, name).unwrap_or(false),
+            (Some(ip), _) => is_in_network(ip, name).unwrap_or(false),
             (None, Some(domain)) => host.ends_with(&format!(".{domain}")),
             (None, None) => host == name || host.ends_with(&format!(".{name}")),
         };
@@ -137,7 +137,7 @@ fn is_direct(url: &PeerUrl, no_proxy: &str) -> bool {
 
 /// Whether `ip` matches `network`, which is an address or a CIDR block. Returns `None` if `network` is not valid for
 /// the same address family.
-fn is_within(ip: IpAddr, network: &str) -> Option<bool> {
+fn is_in_network(ip: IpAddr, network: &str) -> Option<bool> {
     let (base, length) = match network.split_once('/') {
         Some((base, length)) => (base, Some(length.parse().ok()?)),
         None => (network, None),
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proxy_needs_only_its_host() {
+    fn proxy_url_scheme_port_and_credentials_are_optional() {
         for (input, address) in [
             ("p.test", "p.test:443"),
             ("p.test:3128", "p.test:3128"),

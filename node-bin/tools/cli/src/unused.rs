@@ -13,7 +13,7 @@ use node_telemetry::log;
 use crate::{client::all_options, warn};
 
 /// The options that a proxy may ignore.
-const HARMLESS: [&str; 13] = [
+const IGNORABLE_OPTIONS: [&str; 13] = [
     "command-timeout",
     "debug",
     "dial-timeout",
@@ -79,14 +79,14 @@ pub fn report(matches: &ArgMatches) {
 /// Logs the options that a proxy does not use, or returns an error if one of them must not be ignored.
 pub fn check_proxy(matches: &ArgMatches) -> Result<(), String> {
     for name in specified_options(matches) {
-        if !HARMLESS.contains(&name) {
+        if !IGNORABLE_OPTIONS.contains(&name) {
             return Err(format!(
                 "--{name} is an etcdctl option and does not secure this proxy's connections; remove it. Clients send \
                  their own credentials, and only grpc-proxy supports TLS, with --cacert or https endpoints"
             ));
         }
         let reason = "this proxy does not use it";
-        log::note(&Note::Ignored { name, reason });
+        log::log_note(&Note::Ignored { name, reason });
     }
     Ok(())
 }

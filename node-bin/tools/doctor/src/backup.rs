@@ -153,10 +153,22 @@ fn with_temporary_file<T>(work: impl FnOnce(&Path) -> T) -> io::Result<T> {
 }
 
 /// Verifies the checksum, restores the database, and reads every key in it.
-fn restore(file: &Path, to: &Path) -> Result<(SnapshotStatus, KeyValueHash), OfflineError> {
+fn restore(
+    file: &Path,
+    destination: &Path,
+) -> Result<(SnapshotStatus, KeyValueHash), OfflineError> {
     let metadata = SnapshotMetadata::default();
-    offline::restore(file, to, Vec::new(), metadata, RestoreOptions::default())?;
-    Ok((offline::status(to)?, offline::hash_kv(to, 0)?))
+    offline::restore(
+        file,
+        destination,
+        Vec::new(),
+        metadata,
+        RestoreOptions::default(),
+    )?;
+    Ok((
+        offline::status(destination)?,
+        offline::hash_kv(destination, 0)?,
+    ))
 }
 
 #[cfg(test)]
@@ -165,7 +177,7 @@ mod tests {
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn the_trial_copy_has_no_name() {
+    fn the_trial_restore_file_is_unlinked() {
         use std::os::unix::fs::MetadataExt;
         let links = with_temporary_file(|path| fs::metadata(path).unwrap().nlink());
         assert_eq!(links.unwrap(), 0);

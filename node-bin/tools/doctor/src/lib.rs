@@ -210,11 +210,11 @@ impl Doctor {
             return Ok(self.findings(&cluster, &context, &observer.unused_url_reasons));
         };
         if let Some(reason) = observer.unlisted_reason {
-            let answer = Answer::Unknown;
+            let verdict = Answer::Unknown;
             return Ok(restart_diagnosis(
                 name_or_id,
                 Restart {
-                    answer,
+                    answer: verdict,
                     why: reason,
                 },
             ));

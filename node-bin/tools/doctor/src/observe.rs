@@ -76,7 +76,7 @@ fn unix_time() -> f64 {
 impl Observer<'_> {
     /// Returns the ID of the one member with this name or ID. The error lists the available members.
     pub(super) fn resolve_member_id(&self, name_or_id: &str) -> Result<String, String> {
-        let members = self.targets.iter().map(|target| &target.listed);
+        let members = self.targets.iter().map(|target| &target.member);
         let id = |member: &pb::Member| format!("{:x}", member.id);
         let matching: Vec<_> = members
             .clone()
@@ -98,11 +98,11 @@ impl Observer<'_> {
         ))
     }
 
-    /// Samples all members twice, `sample` apart. If `hashes` is set, also requests the hashes of their data.
+    /// Samples all members twice, `sample` apart. If `with_hashes` is set, also requests the hashes of their data.
     pub(super) async fn sample_cluster(
         &self,
         sample: Duration,
-        hashes: bool,
+        with_hashes: bool,
     ) -> (Cluster, Context) {
         let observe_all = || join_all(self.targets.iter().map(|target| self.observe(target)));
         let before = observe_all().await;
@@ -113,7 +113,7 @@ impl Observer<'_> {
             .flatten()
             .flat_map(|observation| &observation.status);
         let hashes = match statuses.map(|(_, revision)| *revision).min() {
-            Some(common) if hashes => self.hashes(common).await,
+            Some(common_revision) if with_hashes => self.hashes(common_revision).await,
             _ => Vec::new(),
         };
         if hashes.iter().any(Result::is_err) {
@@ -167,12 +167,12 @@ impl Observer<'_> {
         now: Result<Observation<'_>, String>,
         hash: Option<Result<Hash, String>>,
     ) -> (Member, Details) {
-        let listed = &target.listed;
+        let listed = &target.member;
         let observation = now.as_ref().ok();
         let route = observation.and_then(|observation| Some(observation.status.as_ref().ok()?.0));
         let reports_certificates =
             observation.is_some_and(|observation| observation.scrape.extras.has_certificates());
-        let (list, (shown, is_complete), is_open) = tokio::join!(
+        let (list, (presented_certificates, is_complete), is_open) = tokio::join!(
             async { route?.client.call(MEMBER_LIST_REQUEST).await.ok() },
             self.presented_certificates(
                 target,
@@ -199,7 +199,7 @@ impl Observer<'_> {
             ..Member::default()
         };
         let mut details = Details {
-            presented_certificates: shown,
+            presented_certificates,
             ..Details::default()
         };
         match now {
@@ -221,7 +221,7 @@ impl Observer<'_> {
 
     /// Samples a member over the first route that works. If none does, falls back to its metrics URL.
     async fn observe<'t>(&self, target: &'t Target) -> Result<Observation<'t>, String> {
-        let id = Some(target.listed.id);
+        let id = Some(target.member.id);
         let metrics = target.metrics.as_ref();
         let mut first_error = None;
         let advertised = target.advertised.iter().map(|route| &route.url);
@@ -271,11 +271,11 @@ impl Observer<'_> {
         }
         let mut scrape = self.scrape_at(url, Some(header.member_id)).await;
         for other in urls.iter().skip(1) {
-            if let Err(first) = scrape {
+            if let Err(first_error) = scrape {
                 scrape = self
                     .scrape_at(other, Some(header.member_id))
                     .await
-                    .or(Err(first));
+                    .or(Err(first_error));
             }
         }
         let scrape_error = scrape.as_ref().err().cloned();

@@ -135,12 +135,15 @@ fn matching_hashes(cluster: &Cluster) -> Option<String> {
 fn add_findings(text: &mut String, findings: &[Finding]) {
     for (index, first) in findings.iter().enumerate() {
         let earlier = &findings[..index];
-        let is_alike = |other: &Finding| other.id == first.id && other.steps == first.steps;
-        if earlier.iter().any(is_alike) {
+        let has_same_advice = |other: &Finding| other.id == first.id && other.steps == first.steps;
+        if earlier.iter().any(has_same_advice) {
             continue;
         }
         text.push('\n');
-        let group: Vec<_> = findings.iter().filter(|other| is_alike(other)).collect();
+        let group: Vec<_> = findings
+            .iter()
+            .filter(|other| has_same_advice(other))
+            .collect();
         for same_cause in group.chunk_by(|a, b| a.because == b.because) {
             same_cause
                 .iter()

@@ -35,9 +35,9 @@ const ROWS: usize = 10;
 
 /// The number and total size of changes, by key or by prefix.
 #[derive(Default)]
-struct Tally(HashMap<String, (usize, usize)>);
+struct ChangeCounts(HashMap<String, (usize, usize)>);
 
-impl Tally {
+impl ChangeCounts {
     fn add(&mut self, name: &[u8], bytes: usize) {
         let name = Some(display_name(name));
         let name = name.filter(|name| self.0.len() < NAMES_MAX || self.0.contains_key(name));
@@ -55,9 +55,9 @@ impl Tally {
         // Writing to a string cannot fail.
         let _ = writeln!(text, "\n changes  share    bytes  {heading}");
         let rows = rows.into_iter().take(ROWS).map(|(name, (changes, bytes))| {
-            let share = percent(changes as f64 / total as f64);
+            let percentage = percent(changes as f64 / total as f64);
             let size_text = size(bytes as f64);
-            let _ = writeln!(text, "{changes:>8} {share:>6} {size_text:>8}  {name}");
+            let _ = writeln!(text, "{changes:>8} {percentage:>6} {size_text:>8}  {name}");
             json!({ heading: name, "changes": changes, "bytes": bytes })
         });
         rows.collect()
@@ -80,8 +80,8 @@ pub(super) async fn list(connection: &Connection) -> Result<Diagnosis, ToolError
         .header
         .unwrap_or_default()
         .revision;
-    let mut prefixes = Tally::default();
-    let mut keys = Tally::default();
+    let mut prefixes = ChangeCounts::default();
+    let mut keys = ChangeCounts::default();
     let mut changes = 0;
     let (first, last, skipped) = read_changes(&client, newest, |kv| {
         let bytes = kv.key.len() + kv.value.len();

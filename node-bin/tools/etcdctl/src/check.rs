@@ -34,11 +34,11 @@ const WORKLOADS: [(&[&str], u32, usize, u64, usize); 4] = [
 /// Duration of the `perf` test, in seconds.
 const PERF_SECONDS: u64 = 60;
 /// Pass thresholds for `perf`: the fraction of the target throughput, and latencies in seconds.
-const THROUGHPUT_MIN: f64 = 0.9;
-const SLOWEST_MAX: f64 = 0.5;
-const DEVIATION_MAX: f64 = 0.1;
+const MIN_THROUGHPUT_RATIO: f64 = 0.9;
+const MAX_LATENCY: f64 = 0.5;
+const MAX_STDDEV: f64 = 0.1;
 const METRICS_BYTES_MAX: usize = 16 << 20;
-const METRICS_DEADLINE: Duration = Duration::from_secs(5);
+const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The results of all puts.
 #[derive(Default)]
@@ -101,26 +101,26 @@ pub(crate) async fn perf(cx: Context) -> Outcome {
     let mut text = error_lines(&errors);
     let writes = throughput as u64 + 1;
     let mut has_passed = errors.is_empty();
-    for (is_passing, measured, failure) in [
+    for (is_passing, success, failure) in [
         (
-            throughput / f64::from(rate) > THROUGHPUT_MIN,
+            throughput / f64::from(rate) > MIN_THROUGHPUT_RATIO,
             format!("Throughput is {writes} writes/s"),
             format!("FAIL: Throughput too low: {writes} writes/s"),
         ),
         (
-            slowest <= SLOWEST_MAX,
+            slowest <= MAX_LATENCY,
             format!("Slowest request took {slowest:.6}s"),
             format!("Slowest request took too long: {slowest:.6}s"),
         ),
         (
-            deviation <= DEVIATION_MAX,
+            deviation <= MAX_STDDEV,
             format!("Stddev is {deviation:.6}s"),
             format!("Stddev too high: {deviation:.6}s"),
         ),
     ] {
         has_passed &= is_passing;
         text += &match is_passing {
-            true => format!("PASS: {measured}\n"),
+            true => format!("PASS: {success}\n"),
             false => format!("{failure}\n"),
         };
     }
@@ -190,7 +190,7 @@ async fn prepare(cx: &Context) -> Outcome<(&'static [&'static str], u32, usize, 
         limit: 1,
         ..RangeRequest::default()
     };
-    if !cx.cluster.call(request).await?.kvs.is_empty() {
+    if !cx.client.call(request).await?.kvs.is_empty() {
         let text = format!(
             "prefix {prefix:?} has keys. Delete with 'etcdctl del --prefix {prefix}' first"
         );
@@ -202,7 +202,7 @@ async fn prepare(cx: &Context) -> Outcome<(&'static [&'static str], u32, usize, 
 /// Creates clients that each have their own connection.
 fn connections(cx: &Context, count: usize) -> Outcome<Vec<Client>> {
     let endpoints = cx.connection.endpoints();
-    let clients = (0..count).map(|_| cx.cluster.with_endpoints(&endpoints));
+    let clients = (0..count).map(|_| cx.client.with_endpoints(&endpoints));
     Ok(clients.collect::<Result<_, _>>()?)
 }
 
@@ -214,23 +214,19 @@ async fn clean_up(cx: &Context) -> Outcome {
         range_end: prefix_end(prefix.as_bytes()),
         prev_kv: false,
     };
-    let response = cx.cluster.call(request).await?;
+    let response = cx.client.call(request).await?;
     if cx.args.is_set(Switch::AutoCompact) {
         let revision = response.header.map_or(0, |header| header.revision);
         let request = CompactionRequest {
             revision,
             physical: true,
         };
-        cx.cluster.call(request).await?;
+        cx.client.call(request).await?;
         print(format!("Compacted with revision {revision}\n"))?;
     }
     if cx.args.is_set(Switch::AutoDefrag) {
         let endpoints = cx.connection.endpoints();
-        defragment_all(
-            &cx.connection,
-            per_endpoint_clients(&cx.cluster, endpoints)?,
-        )
-        .await;
+        defragment_all(&cx.connection, per_endpoint_clients(&cx.client, endpoints)?).await;
     }
     Ok(())
 }
@@ -263,18 +259,21 @@ impl Workload<'_> {
     /// Sends one put at its scheduled time. Returns `None` if there is nothing left to write.
     async fn send_put<'c>(
         &self,
-        cluster: &'c Client,
+        client: &'c Client,
         next: &Cell<Instant>,
     ) -> Option<(&'c Client, node_client::Result<Duration>)> {
         // If the server is slow, do not send a burst to catch up.
-        let due = next.get().max(Instant::now());
-        next.set(due + self.interval);
+        let scheduled_at = next.get().max(Instant::now());
+        next.set(scheduled_at + self.interval);
         let remaining = self.remaining.get().checked_sub(1)?;
         self.remaining.set(remaining);
-        if self.deadline.is_some_and(|deadline| due >= deadline) {
+        if self
+            .deadline
+            .is_some_and(|deadline| scheduled_at >= deadline)
+        {
             return None;
         }
-        sleep_until(due.into()).await;
+        sleep_until(scheduled_at.into()).await;
         let random = rand::random::<u64>();
         let width = self.key_bytes;
         let put = PutRequest {
@@ -283,8 +282,8 @@ impl Workload<'_> {
             ..PutRequest::default()
         };
         let started = Instant::now();
-        let result = cluster.call(put).await;
-        Some((cluster, result.map(|_| started.elapsed())))
+        let result = client.call(put).await;
+        Some((client, result.map(|_| started.elapsed())))
     }
 }
 
@@ -293,15 +292,15 @@ async fn resident_memory(cx: &Context) -> Outcome<f64> {
     let unknown = || Failure::new(1, "Could not read process_resident_memory_bytes");
     let url = (cx.connection).url(cx.connection.endpoints().first().ok_or_else(unknown)?)?;
     let connector = Arc::new(cx.connection.connector("http/1.1")?);
-    let client = HttpClient::with_connector(connector, METRICS_DEADLINE);
+    let client = HttpClient::with_connector(connector, METRICS_TIMEOUT);
     let metrics = format!("{}/metrics", url.as_str());
     let response = client.get(
         &metrics,
         HeaderMap::new(),
-        METRICS_DEADLINE,
+        METRICS_TIMEOUT,
         METRICS_BYTES_MAX,
     );
-    let response = timeout(METRICS_DEADLINE, response)
+    let response = timeout(METRICS_TIMEOUT, response)
         .await
         .map_err(|_| unknown())?;
     let (.., text) = response.map_err(|error| Failure::new(1, error.to_string()))?;

@@ -50,16 +50,16 @@ impl Defragment {
 
     async fn defragment_online(&self) -> Result<(), ToolError> {
         let connection = &self.connection;
-        let cluster = connection.client(LONG_TIMEOUT, Input::Unused)?;
+        let client = connection.client(LONG_TIMEOUT, Input::Unused)?;
         let mut urls = connection.endpoints();
         if self.cluster {
-            let response = cluster.call(MemberListRequest::default()).await?;
+            let response = client.call(MemberListRequest::default()).await?;
             let members = response.members.into_iter();
             urls = members
                 .filter_map(|member| member.client_urls.into_iter().next())
                 .collect();
         }
-        match defragment_all(connection, per_endpoint_clients(&cluster, urls)?).await {
+        match defragment_all(connection, per_endpoint_clients(&client, urls)?).await {
             0 => Ok(()),
             failed => Err(ToolError::Other(format!(
                 "{failed} of the members could not be defragmented"

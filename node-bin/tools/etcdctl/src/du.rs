@@ -1,4 +1,4 @@
-//! `etcdctl du`: asks one member which keys fill its database.
+//! `etcdctl du`: queries one member for the keys that fill its database.
 //!
 //! Invariant: the command never takes a snapshot, because that would silence the alert for missing backups.
 
@@ -33,7 +33,7 @@ pub(super) async fn du(cx: Context) -> Outcome {
         .effective_command_timeout()
         .unwrap_or(LONG_TIMEOUT);
     let client = cx
-        .cluster
+        .client
         .with_timeout(timeout)
         .with_retry_timeout(SHORT_TIMEOUT);
     let mut result = client.call(request.clone()).await;

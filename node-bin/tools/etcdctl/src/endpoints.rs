@@ -31,13 +31,13 @@ async fn endpoints(cx: &Context) -> Outcome<Vec<(String, Client)>> {
     let mut urls = cx.connection.endpoints();
     if cx.args.is_set(Switch::Cluster) {
         let request = MemberListRequest { linearizable: true };
-        let response = cx.cluster.call(request).await.map_err(|error| {
+        let response = cx.client.call(request).await.map_err(|error| {
             Failure::from(error).context("failed to fetch endpoints from etcd cluster member list")
         })?;
         let members = response.members.into_iter();
         urls = members.flat_map(|member| member.client_urls).collect();
     }
-    Ok(per_endpoint_clients(&cx.cluster, urls)?)
+    Ok(per_endpoint_clients(&cx.client, urls)?)
 }
 
 /// The output for one endpoint, in every format.

@@ -49,7 +49,7 @@ pub(crate) async fn get(cx: Context) -> Outcome {
         return cx.call(request, simple).await;
     }
     let mut chunks = cx
-        .cluster
+        .client
         .stream(RANGE_STREAM, request.encode_to_vec().into())
         .await?;
     let mut merged = RangeResponse::default();
@@ -70,7 +70,7 @@ pub(crate) async fn get(cx: Context) -> Outcome {
             };
         }
     }
-    cx.show(RangeRequest::PATH, &merged, simple)
+    cx.print_response(RangeRequest::PATH, &merged, simple)
 }
 
 pub(crate) async fn put(cx: Context) -> Outcome {
@@ -102,7 +102,7 @@ pub(crate) async fn compaction(cx: Context) -> Outcome {
     })?;
     let physical = cx.args.is_set(Switch::Physical);
     let request = CompactionRequest { revision, physical };
-    cx.cluster.call(request).await?;
+    cx.client.call(request).await?;
     print(format!("compacted revision {revision}\n"))
 }
 

@@ -25,25 +25,25 @@ pub(crate) async fn grant(cx: Context) -> Outcome {
         let problem = not_a_number(&text, &error);
         Failure::arguments(format!("bad TTL ({problem}); expected seconds, such as 60"))
     })?;
-    let call = cx.call(LeaseGrantRequest { ttl, id: 0 }, |lease| {
+    let rpc = cx.call(LeaseGrantRequest { ttl, id: 0 }, |lease| {
         format!("lease {:016x} granted with TTL({}s)\n", lease.id, lease.ttl)
     });
-    call.await
+    rpc.await
         .map_err(|failure| failure.context("failed to grant lease"))
 }
 
 pub(crate) async fn revoke(cx: Context) -> Outcome {
     let id = lease_id(&cx.args.positional_text(0))?;
     let text = format!("lease {id:016x} revoked\n");
-    let call = cx.call(LeaseRevokeRequest { id }, |_| text);
-    call.await
+    let rpc = cx.call(LeaseRevokeRequest { id }, |_| text);
+    rpc.await
         .map_err(|failure| failure.context("failed to revoke lease"))
 }
 
 pub(crate) async fn time_to_live(cx: Context) -> Outcome {
     let id = lease_id(&cx.args.positional_text(0))?;
     let keys = cx.args.is_set(Switch::Keys);
-    let call = cx.call(LeaseTimeToLiveRequest { id, keys }, |lease| {
+    let rpc = cx.call(LeaseTimeToLiveRequest { id, keys }, |lease| {
         let granted_ttl = lease.granted_ttl;
         let remaining = lease.ttl;
         if (granted_ttl, remaining) == (0, -1) {
@@ -58,29 +58,29 @@ pub(crate) async fn time_to_live(cx: Context) -> Outcome {
         }
         text + "\n"
     });
-    call.await.map_err(with_bad_connection_status)
+    rpc.await.map_err(with_bad_connection_status)
 }
 
 pub(crate) async fn list(cx: Context) -> Outcome {
-    let call = cx.call(LeaseLeasesRequest {}, |response| {
+    let rpc = cx.call(LeaseLeasesRequest {}, |response| {
         let count = response.leases.len();
         let ids = response.leases.iter();
         let ids: String = ids.map(|lease| format!("{:016x}\n", lease.id)).collect();
         format!("found {count} leases\n{ids}")
     });
-    call.await.map_err(with_bad_connection_status)
+    rpc.await.map_err(with_bad_connection_status)
 }
 
 pub(crate) async fn keep_alive(cx: Context) -> Outcome {
     let id = lease_id(&cx.args.positional_text(0))?;
     let stream = &mut KeepAliveStream::default();
     let first = match cx.args.is_set(Switch::Once) {
-        true => cx.cluster.renew(id, 0).await,
-        false => cx.cluster.renew_on(stream, id, 0).await,
+        true => cx.client.renew(id, 0).await,
+        false => cx.client.renew_on(stream, id, 0).await,
     };
     let mut last = Some(first.map_err(|error| with_bad_connection_status(error.into()))?);
     while let Some(response) = last.filter(|response| response.ttl > 0) {
-        cx.show(LeaseKeepAliveRequest::PATH, &response, |lease| {
+        cx.print_response(LeaseKeepAliveRequest::PATH, &response, |lease| {
             let id = lease.id;
             let ttl = lease.ttl;
             format!("lease {id:016x} keepalived with TTL({ttl})\n")
@@ -88,7 +88,7 @@ pub(crate) async fn keep_alive(cx: Context) -> Outcome {
         if cx.args.is_set(Switch::Once) {
             return Ok(());
         }
-        last = next_renewal(&cx.cluster, stream, id, response.ttl).await;
+        last = next_renewal(&cx.client, stream, id, response.ttl).await;
     }
     match cx.format {
         _ if cx.args.is_set(Switch::Once) => {
@@ -102,18 +102,18 @@ pub(crate) async fn keep_alive(cx: Context) -> Outcome {
 
 /// Renews a lease when due, retrying until it expires. As in upstream etcdctl, `--command-timeout` does not apply.
 async fn next_renewal(
-    cluster: &Client,
+    client: &Client,
     stream: &mut KeepAliveStream,
     id: i64,
     ttl: i64,
 ) -> Option<LeaseKeepAliveResponse> {
-    let cluster = cluster.with_timeout(RENEWAL_TIMEOUT);
+    let client = client.with_timeout(RENEWAL_TIMEOUT);
     let interval = Lease::interval(ttl);
     sleep(interval).await;
     let mut cause = String::from("no response");
     let renewal = async {
         loop {
-            match cluster.renew_on(stream, id, ttl).await {
+            match client.renew_on(stream, id, ttl).await {
                 Ok(response) => return response,
                 Err(error) => cause = error.cause().to_string(),
             }

@@ -164,11 +164,11 @@ impl Arguments {
 
     /// Returns the arguments after `--`, for commands that run another program.
     fn trailing_command(&self) -> Vec<Bytes> {
-        let words = self
+        let values = self
             .matches
             .get_many::<OsString>(TRAILING_COMMAND)
             .unwrap_or_default();
-        words.map(|word| word.clone().into_vec().into()).collect()
+        values.map(|word| word.clone().into_vec().into()).collect()
     }
 
     /// Returns a positional argument as a string.
@@ -200,38 +200,42 @@ pub(crate) fn lease_id(text: &str) -> Outcome<i64> {
 pub(crate) struct Context {
     pub args: Arguments,
     pub connection: Connection,
-    pub cluster: Client,
+    pub client: Client,
     pub format: Format,
     /// Whether keys, values and IDs are printed in hexadecimal.
     pub is_hex: bool,
 }
 
 /// A command whose options have been validated, but which has not yet discovered endpoints or prompted for a password.
-pub(crate) struct Prepared {
+pub(crate) struct PreparedCommand {
     name: &'static str,
-    pub given: Arguments,
+    pub args: Arguments,
     pub connection: Connection,
     format: Format,
 }
 
-impl Prepared {
+impl PreparedCommand {
     /// Runs a command that talks to members.
     fn run(mut self, work: fn(Context) -> LocalBoxFuture<'static, Outcome>) -> Outcome {
         let runtime = runtime()?;
         runtime.block_on(self.discover())?;
-        let is_long = LONG_RUNNING.iter().any(|name| self.name.starts_with(name));
-        let timeout = if is_long { LONG_TIMEOUT } else { SHORT_TIMEOUT };
+        let is_long_running = LONG_RUNNING.iter().any(|name| self.name.starts_with(name));
+        let timeout = if is_long_running {
+            LONG_TIMEOUT
+        } else {
+            SHORT_TIMEOUT
+        };
         runtime.block_on(work(Context {
-            cluster: self.connection.client(timeout, self.input())?,
-            is_hex: self.given.is_set(Switch::Hex),
+            client: self.connection.client(timeout, self.input())?,
+            is_hex: self.args.is_set(Switch::Hex),
             connection: self.connection,
             format: self.format,
-            args: self.given,
+            args: self.args,
         }))
     }
 
     fn input(&self) -> Input {
-        let args = &self.given;
+        let args = &self.args;
         let has_data = match self.name {
             "txn" => true,
             "put" => args.positionals.len() < 2 && !args.is_set(Switch::IgnoreValue),
@@ -245,8 +249,8 @@ impl Prepared {
     /// Looks up the endpoints in DNS if `--discovery-srv` is set.
     async fn discover(&mut self) -> Outcome {
         let dns = DnsDiscovery {
-            domain: self.given.option(Text::DiscoverySrv).into(),
-            service_name: self.given.option(Text::DiscoverySrvName).into(),
+            domain: self.args.option(Text::DiscoverySrv).into(),
+            service_name: self.args.option(Text::DiscoverySrvName).into(),
             server: None,
         };
         if dns.domain.is_empty() {
@@ -254,7 +258,7 @@ impl Prepared {
         }
         let urls = srv::lookup(&dns, srv::CLIENTS).await;
         let mut urls = urls.map_err(|error| Failure::new(1, error.to_string()))?;
-        if !self.given.is_set(Switch::InsecureDiscovery) {
+        if !self.args.is_set(Switch::InsecureDiscovery) {
             urls.retain(|url| url.is_secure());
         }
         if !urls.is_empty() {
@@ -272,12 +276,12 @@ impl Context {
         request: R,
         simple: impl FnOnce(&R::Response) -> T,
     ) -> Outcome {
-        let response = self.cluster.call(request).await?;
-        self.show(R::PATH, &response, simple)
+        let response = self.client.call(request).await?;
+        self.print_response(R::PATH, &response, simple)
     }
 
     /// Prints the response of an RPC.
-    pub(crate) fn show<A: Message, T: Into<Vec<u8>>>(
+    pub(crate) fn print_response<A: Message, T: Into<Vec<u8>>>(
         &self,
         path: &str,
         response: &A,
@@ -335,8 +339,8 @@ pub fn run(args: &[OsString]) -> ExitCode {
     let Err(failure) = try_run(args) else {
         return ExitCode::SUCCESS;
     };
-    if !failure.text.is_empty() {
-        eprintln!("Error: {}", failure.text);
+    if !failure.message.is_empty() {
+        eprintln!("Error: {}", failure.message);
     }
     ExitCode::from(failure.status)
 }
@@ -347,7 +351,7 @@ fn try_run(args: &[OsString]) -> Outcome {
         // Use a different exit status for usage errors of `doctor`, where status 1 means that the state of the cluster
         // is unknown.
         failure if failure.status != 0 && subcommand::is_command(&command(), args, "doctor") => {
-            Failure::new(node_doctor::INVALID_ARGUMENT, failure.text)
+            Failure::new(node_doctor::INVALID_ARGUMENT, failure.message)
         }
         failure => failure,
     });
@@ -368,7 +372,7 @@ fn try_run(args: &[OsString]) -> Outcome {
     }
 }
 
-fn prepare(entry: &'static Entry, matches: ArgMatches) -> Outcome<Prepared> {
+fn prepare(entry: &'static Entry, matches: ArgMatches) -> Outcome<PreparedCommand> {
     for option in Connection::augment_args(Command::new("")).get_arguments() {
         let name = option.get_id().as_str();
         let variable = option
@@ -403,9 +407,9 @@ fn prepare(entry: &'static Entry, matches: ArgMatches) -> Outcome<Prepared> {
         let text = format!("{format_name} not supported as output format");
         return Err(Failure::unsupported(text));
     }
-    Ok(Prepared {
+    Ok(PreparedCommand {
         name: entry.name,
-        given: args,
+        args,
         connection,
         format,
     })

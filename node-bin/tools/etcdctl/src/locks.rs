@@ -33,7 +33,7 @@ pub(crate) async fn lock(cx: Context) -> Outcome {
     let ttl = cx.args.number(Number::Ttl);
     let command = &cx.args.positionals[1..];
     let ttl = if ttl > 0 { ttl } else { SESSION_TTL };
-    hold(&cx, Bytes::new(), ttl, limit, command).await
+    acquire_and_hold(&cx, Bytes::new(), ttl, limit, command).await
 }
 
 pub(crate) async fn elect(cx: Context) -> Outcome {
@@ -43,7 +43,9 @@ pub(crate) async fn elect(cx: Context) -> Outcome {
     ) {
         (Some(_), true) => Err(Failure::arguments("proposal given but -l is set")),
         (None, false) => Err(Failure::arguments("no proposal argument but -l not set")),
-        (Some(value), false) => hold(&cx, value, SESSION_TTL, Duration::ZERO, &[]).await,
+        (Some(value), false) => {
+            acquire_and_hold(&cx, value, SESSION_TTL, Duration::ZERO, &[]).await
+        }
         (None, true) => {
             let signal = shutdown_signal(&[])?;
             tokio::select! {
@@ -56,7 +58,13 @@ pub(crate) async fn elect(cx: Context) -> Outcome {
 
 /// Waits to acquire the lock or win the election, for at most `limit` (0 means no limit). Then runs the child command.
 /// If there is none, prints the key and waits for a signal.
-async fn hold(cx: &Context, value: Bytes, ttl: i64, limit: Duration, command: &[Bytes]) -> Outcome {
+async fn acquire_and_hold(
+    cx: &Context,
+    value: Bytes,
+    ttl: i64,
+    limit: Duration,
+    command: &[Bytes],
+) -> Outcome {
     let early_signal = shutdown_signal(&[])?;
     let late_signal = shutdown_signal(&[])?;
     let mut canceled = pin!(async {
@@ -69,13 +77,13 @@ async fn hold(cx: &Context, value: Bytes, ttl: i64, limit: Duration, command: &[
         }
     });
     // The client retries during a leader change, but must not exceed `--command-timeout`.
-    let cluster = (cx.cluster).with_retry_timeout(
+    let client = (cx.client).with_retry_timeout(
         cx.connection
             .effective_command_timeout()
             .unwrap_or(Duration::MAX),
     );
     let contender = tokio::select! {
-        contender = cluster.contend(cx.args.positional(0), value, ttl) => contender?,
+        contender = client.contend(cx.args.positional(0), value, ttl) => contender?,
         failure = &mut canceled => return Err(failure),
     };
     let revision = tokio::select! {
@@ -90,7 +98,7 @@ async fn hold(cx: &Context, value: Bytes, ttl: i64, limit: Duration, command: &[
     if !command.is_empty() {
         return run(contender, revision, command).await;
     }
-    show(cx, &contender).await?;
+    print_key(cx, &contender).await?;
     tokio::select! {
         () = late_signal => release(contender).await,
         () = contender.lost() => Err(Error::Expired.into()),
@@ -125,12 +133,12 @@ async fn release(contender: Contender) -> Outcome {
 }
 
 /// Prints the key and its value.
-async fn show(cx: &Context, contender: &Contender) -> Outcome {
+async fn print_key(cx: &Context, contender: &Contender) -> Outcome {
     let request = RangeRequest {
         key: contender.key().key.clone(),
         ..RangeRequest::default()
     };
-    let response = cx.cluster.call(request).await?;
+    let response = cx.client.call(request).await?;
     if response.kvs.is_empty() {
         return Err(Error::Expired.into());
     }
@@ -139,7 +147,7 @@ async fn show(cx: &Context, contender: &Contender) -> Outcome {
 
 /// Prints each new leader of an election.
 async fn observe(cx: &Context) -> Outcome {
-    let mut observer = cx.cluster.observe(cx.args.positional(0));
+    let mut observer = cx.client.observe(cx.args.positional(0));
     loop {
         let (header, leader) = retry_transient(async || observer.next().await, |_| true).await?;
         let response = RangeResponse {
@@ -152,7 +160,7 @@ async fn observe(cx: &Context) -> Outcome {
 }
 
 fn print(cx: &Context, response: &RangeResponse) -> Outcome {
-    cx.show(RangeRequest::PATH, response, |response| {
+    cx.print_response(RangeRequest::PATH, response, |response| {
         keys::format_kvs(&response.kvs, cx.is_hex, false)
     })
 }

@@ -16,12 +16,12 @@ use kvstore::{
     },
 };
 use node_cli::{
-    client::per_endpoint_clients, init_log, names::without_controls, output, quotes::quoted,
+    client::per_endpoint_clients, init_log, names::escape_control_chars, output, quotes::quoted,
 };
 use node_client::Client;
 
 use super::{
-    Context, Failure, Format, Outcome, Prepared,
+    Context, Failure, Format, Outcome, PreparedCommand,
     keys::is_serializable,
     options::{Switch, Text},
 };
@@ -32,7 +32,7 @@ pub(crate) async fn list(cx: Context) -> Outcome {
     let is_table = cx.format == Format::Table;
     // Each member chooses its own name and URLs. Scripts still get them unchanged, as from upstream etcdctl.
     let sanitize: fn(&str) -> String = if stdout().is_terminal() {
-        without_controls
+        escape_control_chars
     } else {
         str::to_owned
     };
@@ -111,8 +111,8 @@ pub(crate) async fn promote(cx: Context) -> Outcome {
 }
 
 fn format_change(id: u64, action: &str, header: &Option<ResponseHeader>) -> String {
-    let cluster = header.map_or(0, |header| header.cluster_id);
-    format!("Member {id:16x} {action} cluster {cluster:16x}\n")
+    let cluster_id = header.map_or(0, |header| header.cluster_id);
+    format!("Member {id:16x} {action} cluster {cluster_id:16x}\n")
 }
 
 fn peer_urls(cx: &Context) -> Outcome<Vec<String>> {
@@ -128,7 +128,7 @@ pub(crate) async fn move_leader(cx: Context) -> Outcome {
     let target_id = cx.args.member_id(0)?;
     let endpoints = cx.connection.endpoints();
     // Query all members concurrently, so that one that is down does not prevent finding the leader.
-    let members = per_endpoint_clients(&cx.cluster, endpoints.clone())?.into_iter();
+    let members = per_endpoint_clients(&cx.client, endpoints.clone())?.into_iter();
     let request_status =
         async |(_, member): (_, Client)| (member.call(StatusRequest {}).await, member);
     let mut pending: FuturesUnordered<_> = members.map(request_status).collect();
@@ -138,7 +138,7 @@ pub(crate) async fn move_leader(cx: Context) -> Outcome {
             Ok(status) if status.header.unwrap_or_default().member_id == status.leader => {
                 let leader = status.leader;
                 let cx = Context {
-                    cluster: member,
+                    client: member,
                     ..cx
                 };
                 let text = format!("Leadership transferred from {leader:x} to {target_id:x}\n");
@@ -164,7 +164,7 @@ pub(crate) async fn disarm(cx: Context) -> Outcome {
 }
 
 async fn alarm(cx: Context, action: AlarmAction) -> Outcome {
-    let mut response = cx.cluster.call(AlarmRequest::default()).await?;
+    let mut response = cx.client.call(AlarmRequest::default()).await?;
     if action == AlarmAction::Deactivate {
         // As in etcd's Go client, the combined response for the disarmed alarms has no header.
         let active = mem::take(&mut response);
@@ -176,10 +176,10 @@ async fn alarm(cx: Context, action: AlarmAction) -> Outcome {
             };
             response
                 .alarms
-                .extend(cx.cluster.call(request).await?.alarms);
+                .extend(cx.client.call(request).await?.alarms);
         }
     }
-    cx.show(AlarmRequest::PATH, &response, |alarm_response| {
+    cx.print_response(AlarmRequest::PATH, &response, |alarm_response| {
         let lines = alarm_response.alarms.iter().map(|alarm| {
             let id = alarm.member_id;
             let name = alarm.alarm().as_str_name();
@@ -189,9 +189,9 @@ async fn alarm(cx: Context, action: AlarmAction) -> Outcome {
     })
 }
 
-pub(crate) fn snapshot(cx: Prepared) -> Outcome {
-    let filename = cx.given.positional_text(0).into();
-    let connection = cx.connection;
+pub(crate) fn snapshot(prepared: PreparedCommand) -> Outcome {
+    let filename = prepared.args.positional_text(0).into();
+    let connection = prepared.connection;
     init_log()?;
     let save = Save {
         filename,

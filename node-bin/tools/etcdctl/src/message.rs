@@ -244,7 +244,7 @@ fn format_number(kind: Kind, value: u64) -> String {
     match kind {
         Kind::Bool => (value != 0).to_string(),
         Kind::Int64 => (value as i64).to_string(),
-        Kind::Enum(choice) => match choice.name(value as i32) {
+        Kind::Enum(enum_type) => match enum_type.name(value as i32) {
             Some(name) => name.into(),
             None => (value as i32).to_string(),
         },

@@ -62,10 +62,10 @@ pub(crate) async fn make_mirror(cx: Context) -> Outcome {
         copied: 0,
     };
     let revision = match cx.args.number(Number::Rev) {
-        0 | 1 => mirror.copy_all(&cx.cluster).await?,
+        0 | 1 => mirror.copy_all(&cx.client).await?,
         revision => revision - 1,
     };
-    mirror.follow(&cx.cluster, revision).await
+    mirror.follow(&cx.client, revision).await
 }
 
 /// Mirrors a range of keys.

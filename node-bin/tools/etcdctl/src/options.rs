@@ -70,7 +70,7 @@ mod tests {
             let is_table = file.file_name() == "table.rs";
             code.extend(
                 text.lines()
-                    .filter(|line| !is_table || line.contains(".given.")),
+                    .filter(|line| !is_table || line.contains(".args.")),
             );
         }
         let tokenize = |text: &'_ str| -> Vec<String> {

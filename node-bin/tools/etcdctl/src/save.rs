@@ -65,11 +65,11 @@ impl Save {
         let started = Instant::now();
         let (chunks_tx, chunks_rx) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let writer = thread::spawn(move || write(target, chunks_rx));
-        let received = runtime.block_on(async {
-            let received =
+        let download_result = runtime.block_on(async {
+            let download =
                 connection.with_command_timeout(receive(connection, endpoint, &client, chunks_tx));
             tokio::select! {
-                received = received => received,
+                result = download => result,
                 // After an interruption, the writer thread removes the incomplete file.
                 () = interrupted => Err(ClientError::Interrupted),
             }
@@ -79,7 +79,7 @@ impl Save {
             ToolError::Start("the thread that writes the snapshot file panicked".into())
         })?;
         // A failed write also aborts the download, so report the write error first.
-        let (version, bytes) = match (received, write_result) {
+        let (version, bytes) = match (download_result, write_result) {
             (Ok(version), write_result) => (version, write_result?),
             (
                 Err(error),

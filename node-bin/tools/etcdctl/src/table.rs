@@ -11,8 +11,8 @@ use node_etcdutl::{Restore, Status};
 use super::{
     Arguments, Failure,
     Format::{self, Fields, Json, Protobuf, Simple, Table},
-    Outcome, Prepared, check, completion, du, endpoints, files, help, keys, leases, locks, manual,
-    members, mirror,
+    Outcome, PreparedCommand, check, completion, du, endpoints, files, help, keys, leases, locks,
+    manual, members, mirror,
     options::{List, Number, Switch, Text},
     print, top, txn, undelete, usage_failure, users, version, watch,
 };
@@ -38,7 +38,7 @@ pub(crate) struct Entry {
 pub(crate) enum Run {
     /// The command contacts no member, so connection options have no effect.
     Local(fn(Arguments) -> Outcome),
-    WithMembers(fn(Prepared) -> Outcome),
+    WithMembers(fn(PreparedCommand) -> Outcome),
     /// The command shares its arguments and options with the same command in `etcdutl` or `node-bin`. The first
     /// function adds them to a parser.
     Delegated(fn(Command) -> Command, fn(&ArgMatches) -> Outcome),
@@ -181,11 +181,11 @@ fn shared_options(_: Arguments) -> Outcome {
     print(shared.render_help().to_string())
 }
 
-fn defragment(prepared: Prepared) -> Outcome {
-    match prepared.given.option(Text::DataDir) {
+fn defragment(prepared: PreparedCommand) -> Outcome {
+    match prepared.args.option(Text::DataDir) {
         "" => prepared.run(|cx| Box::pin(endpoints::defragment(cx))),
         data_dir => {
-            warn_if_cluster_flag_set(prepared.given.is_set(Switch::Cluster));
+            warn_if_cluster_flag_set(prepared.args.is_set(Switch::Cluster));
             files::defragment(data_dir)
         }
     }

@@ -1,4 +1,4 @@
-//! `etcdctl top`: asks every member which clients have loaded it, and combines the responses.
+//! `etcdctl top`: queries every member for the load that each client causes, and combines the responses.
 //!
 //! Invariant: each member is either counted exactly once, or named as not included.
 
@@ -23,7 +23,7 @@ use tokio::time::sleep;
 
 use self::report::Report;
 use super::{
-    Failure, Format, Outcome, Prepared,
+    Failure, Format, Outcome, PreparedCommand,
     options::{Switch, Text},
     print,
 };
@@ -32,9 +32,9 @@ use super::{
 const WINDOW_MAX: Duration = Duration::from_secs(15 * 60);
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
-pub(super) fn top(mut prepared: Prepared) -> Outcome {
-    let last = prepared.given.option(Text::Last);
-    let limit = prepared.given.row_limit()?;
+pub(super) fn top(mut prepared: PreparedCommand) -> Outcome {
+    let last = prepared.args.option(Text::Last);
+    let limit = prepared.args.row_limit()?;
     let window = duration::parse(last)
         .filter(|window| (Duration::from_secs(1)..=WINDOW_MAX).contains(window));
     let window = window.ok_or_else(|| {
@@ -50,7 +50,7 @@ pub(super) fn top(mut prepared: Prepared) -> Outcome {
         .effective_command_timeout()
         .unwrap_or(SHORT_TIMEOUT);
     let format = KeyFormat {
-        is_hex: prepared.given.is_set(Switch::Hex),
+        is_hex: prepared.args.is_set(Switch::Hex),
     };
     runtime()?.block_on(async {
         prepared.discover().await?;
@@ -68,7 +68,7 @@ pub(super) fn top(mut prepared: Prepared) -> Outcome {
         }
         let terminal = Term::stdout();
         let is_dumb = env::var_os("TERM").is_some_and(|name| name == "dumb");
-        if prepared.given.is_set(Switch::Once) || !terminal.is_term() || is_dumb {
+        if prepared.args.is_set(Switch::Once) || !terminal.is_term() || is_dumb {
             return print(report.text(limit, output_width()));
         }
         // Scroll the screen's content away instead of overwriting it. The terminal's modes are never changed, so Ctrl-C
@@ -152,7 +152,8 @@ async fn collect(
     report
 }
 
-/// Tries each of a member's URLs. The error explains why the first one failed, as a predicate about the member.
+/// Tries each of a member's URLs. The error explains why the first one failed, and is worded to follow the member's
+/// name in a sentence.
 async fn request_load(
     member: &RosterMember,
     uses_password: bool,

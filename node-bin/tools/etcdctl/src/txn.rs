@@ -121,7 +121,7 @@ fn format_response(txn_response: &TxnResponse, is_hex: bool) -> Vec<u8> {
             Some(Response::ResponseRange(range)) => keys::format_kvs(&range.kvs, is_hex, false),
             Some(Response::ResponsePut(put)) => keys::format_put(put, is_hex),
             Some(Response::ResponseDeleteRange(delete)) => keys::format_delete(delete, is_hex),
-            // `request` never produces a nested transaction.
+            // `parse_request` never produces a nested transaction.
             Some(Response::ResponseTxn(_)) | None => Vec::new(),
         });
     }
@@ -153,7 +153,7 @@ mod tests {
             ),
             (r#"mod(k) = "1""#, r#"malformed comparison: mod(k) = "1""#),
         ] {
-            assert_eq!(parse_compare(line).unwrap_err().text, reason);
+            assert_eq!(parse_compare(line).unwrap_err().message, reason);
         }
     }
 

@@ -28,7 +28,7 @@ pub(crate) async fn undelete(cx: Context) -> Outcome {
     };
     let cx = node_undelete::Context {
         connection: cx.connection,
-        cluster: cx.cluster,
+        client: cx.client,
         is_json: cx.format == Format::Json,
         is_hex: cx.is_hex,
         command_line: Box::new(move |prefixes| command_line(&cx.args, prefixes)),
@@ -39,9 +39,9 @@ pub(crate) async fn undelete(cx: Context) -> Outcome {
 /// Builds an `undelete` command for these prefixes, or for the user's namespace. It has no source and is a dry run.
 fn command_line(args: &Arguments, prefixes: &[Bytes]) -> String {
     // The `etcdctl` in the user's PATH may be upstream's, which has no `undelete`.
-    let program = env::args_os().next().unwrap_or_default();
-    let mut argv = vec![bytes_for_shell(program.as_bytes())];
-    if !Path::new(&program).ends_with("etcdctl") {
+    let binary_path = env::args_os().next().unwrap_or_default();
+    let mut argv = vec![bytes_for_shell(binary_path.as_bytes())];
+    if !Path::new(&binary_path).ends_with("etcdctl") {
         argv.push("etcdctl".into());
     }
     argv.extend(connection_options(args));
@@ -71,7 +71,7 @@ fn connection_options(args: &Arguments) -> Vec<String> {
         let id = option.get_id();
         let name = option.get_long().unwrap_or_default();
         if SECRET_OPTIONS.contains(&name)
-            || !matches.ids().any(|known| known == id)
+            || !matches.ids().any(|matched_id| matched_id == id)
             || matches.value_source(id.as_str()) != Some(ValueSource::CommandLine)
         {
             continue;

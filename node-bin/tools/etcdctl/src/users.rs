@@ -31,22 +31,22 @@ use super::{
 const ROOT: &str = "root";
 
 pub(crate) async fn enable(cx: Context) -> Outcome {
-    match cx.cluster.call(AuthEnableRequest {}).await {
+    match cx.client.call(AuthEnableRequest {}).await {
         Err(error) if is_status(&error, ApplyError::RootRoleNotExist) => {
             let [name, user, role] = [ROOT; 3].map(Bytes::from);
             // The role may exist already.
-            let _ = cx.cluster.call(AuthRoleAddRequest { name }).await;
+            let _ = cx.client.call(AuthRoleAddRequest { name }).await;
             let grant = AuthUserGrantRoleRequest { user, role };
-            cx.cluster.call(grant).await?;
-            cx.cluster.call(AuthEnableRequest {}).await?
+            cx.client.call(grant).await?;
+            cx.client.call(AuthEnableRequest {}).await?
         }
-        enabled => enabled?,
+        result => result?,
     };
     print("Authentication Enabled\n")
 }
 
 pub(crate) async fn disable(cx: Context) -> Outcome {
-    cx.cluster.call(AuthDisableRequest {}).await?;
+    cx.client.call(AuthDisableRequest {}).await?;
     print("Authentication Disabled\n")
 }
 
@@ -123,7 +123,7 @@ pub(crate) async fn get_user(cx: Context) -> Outcome {
     let display_name = cx.args.positional_text(0);
     let request = AuthUserGetRequest { name };
     if cx.args.is_set(Switch::Detail) {
-        let user = cx.cluster.call(request).await?;
+        let user = cx.client.call(request).await?;
         print(format!("User: {display_name}\n"))?;
         for role in user.roles {
             print("\n")?;
@@ -276,7 +276,7 @@ pub(crate) async fn revoke_permission(cx: Context) -> Outcome {
     cx.call(request, |_| message).await
 }
 
-/// Parses the key range of a permission from the arguments starting at index `index`.
+/// Parses the key range of a permission from the arguments, starting at `index`.
 fn parse_key_range(args: &Arguments, index: usize) -> Outcome<(Bytes, Bytes)> {
     let prefix = args.is_set(Switch::Prefix);
     let from_key = args.is_set(Switch::FromKey);

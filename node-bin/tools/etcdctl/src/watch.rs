@@ -44,7 +44,7 @@ pub(crate) async fn watch(cx: Context) -> Outcome {
     let (request, command) = build_request(&cx.args, &env_keys)?;
     // Nothing is ever sent on this channel, because only interactive mode requests progress notifications.
     let (_progress_tx, progress_rx) = watch::channel(());
-    follow(&cx, Watch::new(&cx.cluster, request), &command, progress_rx).await?;
+    follow(&cx, Watch::new(&cx.client, request), &command, progress_rx).await?;
     Err(Failure::new(5, "watch is canceled by the server"))
 }
 
@@ -116,7 +116,7 @@ async fn follow(
         // etcd's Go client does not expose these fields.
         response.watch_id = 0;
         response.cancel_reason = String::new();
-        cx.show(WatchRequest::PATH, &response, |response| {
+        cx.print_response(WatchRequest::PATH, &response, |response| {
             format_events(response, cx.is_hex)
         })?;
         if response.canceled {
@@ -167,7 +167,7 @@ async fn run_command_for_event(event: &Event, revision: i64, command: &[Bytes]) 
         eprintln!(
             "command [{}] error ({})",
             quoted_args.join(" "),
-            failure.text
+            failure.message
         );
         Failure::new(1, "")
     })
@@ -212,10 +212,10 @@ async fn interactive(cx: Context, env_keys: &[String; 2]) -> Outcome {
                     Ok((request, command)) => {
                         let cx = &cx;
                         let progress_rx = progress_rx.clone();
-                        let watch = Watch::new(&cx.cluster, request);
+                        let watch = Watch::new(&cx.client, request);
                         watches.push(async move { follow(cx, watch, &command, progress_rx).await });
                     }
-                    Err(failure) => invalid(&failure.text),
+                    Err(failure) => invalid(&failure.message),
                 }
             }
             b"progress" => {

@@ -153,9 +153,9 @@ impl Backup {
             true => format!("{}\n", report.json),
             false => report.text,
         };
-        let written = ignore_broken_pipe(io::stdout().write_all(text.as_bytes()));
+        let write_result = ignore_broken_pipe(io::stdout().write_all(text.as_bytes()));
         outcome?;
-        written?;
+        write_result?;
         // A failed verification already ends with its error.
         if matches!(self, Backup::Verify { .. }) {
             let count = report.json.as_array().map_or(0, Vec::len);
@@ -208,25 +208,25 @@ impl Log {
         let mut out = BufWriter::new(io::stdout().lock());
         let mut failed = 0;
         for history in &histories {
-            let mut written = Ok(());
-            let read = archive.log(history, self.since.unwrap_or(0), &mut |record| {
-                written =
+            let mut write_result = Ok(());
+            let read_result = archive.log(history, self.since.unwrap_or(0), &mut |record| {
+                write_result =
                     out.write_all(entries::format_entry(history.id, record, &listing).as_bytes());
-                match written {
+                match write_result {
                     Ok(()) => ControlFlow::Continue(()),
                     Err(_) => ControlFlow::Break(()),
                 }
             });
-            if let Err(error) = written.and_then(|()| out.flush()) {
+            if let Err(error) = write_result.and_then(|()| out.flush()) {
                 return Ok(ignore_broken_pipe(Err(error))?);
             }
-            match read {
+            match read_result {
                 // Continue with the other histories if only this one cannot be read.
                 Err(error) if self.history.is_none() && error.affects_one_history() => {
                     (archive.progress)(Progress::Warning(&format!("{}: {error}", history.id)));
                     failed += 1;
                 }
-                read => read?,
+                result => result?,
             }
         }
         if self.history.is_none() {

@@ -1,6 +1,6 @@
 //! Formats the report that `etcdctl du` and `etcdutl du` print, and implements `etcdutl du`.
 //!
-//! Invariant: the rows and `(unlisted_sizes)` add up to the total.
+//! Invariant: the rows and `(other)` add up to the total.
 
 use std::{
     ffi::OsString,

@@ -46,11 +46,11 @@ const EXIT_BAD_ARGS: u8 = 128;
 #[command(name = "etcdutl")]
 struct Etcdutl {
     #[command(subcommand)]
-    command: Utility,
+    command: EtcdutlCommand,
 }
 
 #[derive(Subcommand)]
-enum Utility {
+enum EtcdutlCommand {
     /// Verifies and restores snapshots
     #[command(subcommand)]
     Snapshot(Snapshot),
@@ -196,38 +196,41 @@ impl Etcdutl {
     fn run(self) -> Result<(), ToolError> {
         // Do not enable logging for `repair` and `backup`. They replay old Raft entries, whose log messages would look
         // like current events.
-        if !matches!(self.command, Utility::Repair(_) | Utility::Backup(_)) {
+        if !matches!(
+            self.command,
+            EtcdutlCommand::Repair(_) | EtcdutlCommand::Backup(_)
+        ) {
             init_log()?;
         }
         match self.command {
-            Utility::Snapshot(snapshot) => snapshot.run()?,
-            Utility::Backup(backup) => backup.run()?,
-            Utility::Du(du) => du.run()?,
-            Utility::Hashkv(hash) => hash.run()?,
-            Utility::Defrag { data_dir } => {
+            EtcdutlCommand::Snapshot(snapshot) => snapshot.run()?,
+            EtcdutlCommand::Backup(backup) => backup.run()?,
+            EtcdutlCommand::Du(du) => du.run()?,
+            EtcdutlCommand::Hashkv(hash) => hash.run()?,
+            EtcdutlCommand::Defrag { data_dir } => {
                 let path = data_dir.join("member/snap/db");
                 let (before, after) = offline::defragment(&path)?;
                 let [before, after] = [before, after].map(output::bytes);
                 tracing::info!(path = %path.display(), before, after, "finished defragmenting directory");
             }
-            Utility::Migrate(migrate) => migrate.run().map_err(|error| match error {
+            EtcdutlCommand::Migrate(migrate) => migrate.run().map_err(|error| match error {
                 MigrateError::InvalidTarget(_) => ToolError::Arguments(error.to_string()),
                 _ => ToolError::Other(error.to_string()),
             })?,
-            Utility::Repair(repair) => repair
+            EtcdutlCommand::Repair(repair) => repair
                 .run()
                 .map_err(|error| ToolError::Other(error.to_string()))?,
-            Utility::Version { .. } => {
+            EtcdutlCommand::Version { .. } => {
                 println!("etcdutl version: {}", announced());
                 println!("API version: {}", short(announced()));
             }
-            Utility::Completion { shell } => {
+            EtcdutlCommand::Completion { shell } => {
                 print!(
                     "{}",
                     reference::completion_script(shell, command(), "etcdutl")
                 );
             }
-            Utility::Man => print!("{}", reference::man_page(command())),
+            EtcdutlCommand::Man => print!("{}", reference::man_page(command())),
         }
         Ok(())
     }

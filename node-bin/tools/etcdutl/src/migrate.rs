@@ -60,14 +60,14 @@ impl Migrate {
     /// Runs the command.
     pub(crate) fn run(&self) -> Result<(), MigrateError> {
         let target = parse_target(&self.target_version)?;
-        let member = self.data_dir.join("member");
+        let member_dir = self.data_dir.join("member");
         let mut is_forced = false;
-        let before = offline::migrate(&member.join("snap/db"), |current| {
+        let previous_version = offline::migrate(&member_dir.join("snap/db"), |current| {
             if current == target {
                 return Ok(target);
             }
             let disk = Arc::new(RealDisk);
-            let log = DurableLogOptions::new(disk, member.join("wal"), member.join("snap"));
+            let log = DurableLogOptions::new(disk, member_dir.join("wal"), member_dir.join("snap"));
             let entries = DurableLog::read_entries(&log)?;
             match check_migration(current, target, highest(), &entries) {
                 Err(error) if self.force => {
@@ -79,7 +79,7 @@ impl Migrate {
             Ok::<_, MigrateError>(target)
         })?;
         let storage_version = short(target);
-        if before == target {
+        if previous_version == target {
             tracing::info!(storage_version, "storage version up-to-date");
         } else if !is_forced {
             tracing::info!(new_storage_version = %target, "updated storage version");

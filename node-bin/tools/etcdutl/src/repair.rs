@@ -1,4 +1,4 @@
-//! `etcdutl repair`: reports damage in a stopped member's data directory, and saves the best recoverable state as a
+//! `etcdutl repair`: reports corruption in a stopped member's data directory, and saves the best recoverable state as a
 //! snapshot file.
 //!
 //! A *state* is the content of the database at one point in time. The `evidence` module reads the files, `verify` checks
@@ -124,12 +124,12 @@ impl Repair {
             check_output(output, [Some(&self.data_dir), wal_dir.as_ref()])?;
         }
         let evidence = Evidence::gather(&self.data_dir, wal_dir)?;
-        let scratch = output.as_ref().map(|output| with_suffix(output, ".work"));
+        let scratch_path = output.as_ref().map(|output| with_suffix(output, ".work"));
         let selector = CandidateSelector {
             evidence: &evidence,
             salvage: self.salvage,
             uncommitted: self.uncommitted,
-            scratch: scratch.as_deref(),
+            scratch_path: scratch_path.as_deref(),
         };
         let best = selector.best();
         print(&verdict::render(

@@ -143,10 +143,10 @@ impl Restore {
             skip_hash_check: self.skip_hash_check,
             bump_revision: self.bump_revision,
         };
-        let advertised = Url::parse_list(&self.initial_advertise_peer_urls)?;
-        let initial = InitialCluster::parse(&self.initial_cluster)?;
-        initial.verify_bootstrap(&self.name, &advertised, &SystemResolver::start())?;
-        let members = initial.members(&self.initial_cluster_token)?;
+        let advertised_urls = Url::parse_list(&self.initial_advertise_peer_urls)?;
+        let initial_cluster = InitialCluster::parse(&self.initial_cluster)?;
+        initial_cluster.verify_bootstrap(&self.name, &advertised_urls, &SystemResolver::start())?;
+        let members = initial_cluster.members(&self.initial_cluster_token)?;
         let data_dir = optional_path(&self.data_dir);
         let data_dir = data_dir.unwrap_or_else(|| format!("{}.etcd", self.name).into());
         let target = Target::new(data_dir, optional_path(&self.wal_dir))?;
@@ -173,8 +173,8 @@ pub fn restore_for_server(
     snapshot: &Path,
     config: &Config,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let initial = InitialCluster::parse(&config.initial_cluster)?;
-    let members = initial.members(&config.initial_cluster_token)?;
+    let initial_cluster = InitialCluster::parse(&config.initial_cluster)?;
+    let members = initial_cluster.members(&config.initial_cluster_token)?;
     let target = Target {
         data_dir: config.data_dir.clone(),
         wal_dir: Some(config.wal_dir()).filter(|dir| *dir != config.member_dir().join("wal")),
@@ -221,11 +221,11 @@ impl Target {
         self.data_dir.join(STAGING_DIR_NAME)
     }
 
-    /// Renames the complete directory to `member`.
+    /// Renames the complete directory to `member_dir`.
     fn finish(&self) -> Result<(), RestoreError> {
-        let member = self.data_dir.join("member");
-        fs::rename(self.staging_dir(), &member)
-            .map_err(dir_error("rename a directory to", &member))?;
+        let member_dir = self.data_dir.join("member");
+        fs::rename(self.staging_dir(), &member_dir)
+            .map_err(dir_error("rename a directory to", &member_dir))?;
         RealDisk
             .sync_dir(&self.data_dir)
             .map_err(dir_error("sync", &self.data_dir))
@@ -323,8 +323,8 @@ fn create_member_dir(
             .create_dir(parent)
             .map_err(dir_error("create", parent))?;
     }
-    let storage = DurableLogOptions::new(Arc::new(RealDisk), wal_dir, snap_dir);
-    let mut log = DurableLog::create(&storage, metadata)?;
+    let log_options = DurableLogOptions::new(Arc::new(RealDisk), wal_dir, snap_dir);
+    let mut log = DurableLog::create(&log_options, metadata)?;
     log.bootstrap(&encoded_members)?;
     Ok(log.reset_to_snapshot(state)?)
 }

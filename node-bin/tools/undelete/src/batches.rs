@@ -50,7 +50,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 const CONFLICTS_MAX: usize = 20;
 
 pub(super) struct BatchWriter<'a> {
-    pub cluster: &'a Client,
+    pub client: &'a Client,
     pub source: &'a Source,
     pub registry: &'a Registry,
     pub rules: Rules,
@@ -85,8 +85,8 @@ impl BatchWriter<'_> {
             let rest = &keys[verdicts.len()..];
             let batch = &rest[..size.min(rest.len())];
             match self.attempt_with_retries(verdicts.len(), batch).await? {
-                Attempt::Done(batch_verdicts, written) => {
-                    total += written;
+                Attempt::Done(batch_verdicts, written_size) => {
+                    total += written_size;
                     conflicts = 0;
                     size = MAX_TXN_KEYS.min(batch_verdicts.len() + batch_verdicts.len() / 4 + 1);
                     verdicts.extend(batch_verdicts);
@@ -139,15 +139,17 @@ impl BatchWriter<'_> {
     async fn attempt(&self, position: usize, keys: &[ListedKey]) -> Result<Attempt, RecordError> {
         let mut records = self.source.records(position, keys).await?;
         records.truncate(batch_len(&records));
-        let current = read(self.cluster, &keys[..records.len()], 0).await?;
+        let current = read(self.client, &keys[..records.len()], 0).await?;
         let pairs = || records.iter().zip(current.iter().map(Option::as_ref));
         let verdicts = pairs().map(|(old, current)| self.rules.verdict(old, current));
         let mut verdicts: Vec<Verdict> = verdicts.collect();
-        let written = records
+        let records_to_write = records
             .iter()
             .zip(&verdicts)
             .filter(|(_, verdict)| verdict.writes());
-        let leases = written.map(|(old, _)| old.lease).filter(|id| *id != 0);
+        let leases = records_to_write
+            .map(|(old, _)| old.lease)
+            .filter(|id| *id != 0);
         let leases: BTreeSet<i64> = leases.collect();
         let expired = self.expired_leases(&leases).await?;
         let mut txn = TxnRequest::default();
@@ -173,7 +175,7 @@ impl BatchWriter<'_> {
         if self.is_dry_run || txn.success.is_empty() {
             return Ok(Attempt::Done(verdicts, size));
         }
-        Ok(match self.cluster.call(txn).await {
+        Ok(match self.client.call(txn).await {
             Ok(response) if response.succeeded => Attempt::Done(verdicts, size),
             Ok(_) => Attempt::Conflict,
             Err(error) if is_status(&error, ApplyError::LeaseNotFound) => {
@@ -191,7 +193,7 @@ impl BatchWriter<'_> {
     async fn expired_leases(&self, leases: &BTreeSet<i64>) -> Result<Vec<i64>, RecordError> {
         let check = async |&id: &i64| {
             let request = LeaseTimeToLiveRequest { id, keys: false };
-            let lease = self.cluster.call(request).await?;
+            let lease = self.client.call(request).await?;
             let is_alive = lease.ttl >= 0 && self.source.has_lease(id, lease.granted_ttl)?;
             Ok::<_, RecordError>((!is_alive).then_some(id))
         };
@@ -203,11 +205,11 @@ impl BatchWriter<'_> {
 /// Returns how many of the records fit in a batch, which is at least one.
 fn batch_len(records: &[KeyValue]) -> usize {
     let mut bytes = 0;
-    let fit = records.iter().take_while(|record| {
+    let fitting_records = records.iter().take_while(|record| {
         bytes += record.key.len() + record.value.len();
         bytes <= MAX_BATCH_BYTES
     });
-    fit.count().max(1)
+    fitting_records.count().max(1)
 }
 
 /// A comparison that succeeds only if the key is unchanged since it was read. A missing key has revision 0.

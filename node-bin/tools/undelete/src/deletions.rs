@@ -49,12 +49,14 @@ impl Deletions {
         let key = &record.key[..];
         let revision = record.mod_revision;
         if event.r#type() == EventType::Put {
-            let written = (!is_lock(record)).then_some((record.create_revision, revision));
-            self.live_keys.insert(key.into(), written);
+            let revisions = (!is_lock(record)).then_some((record.create_revision, revision));
+            self.live_keys.insert(key.into(), revisions);
             return;
         }
         // Lock keys are never restored, and listing them would crowd out other deletions.
-        let Some((created, written)) = self.live_keys.remove(key).unwrap_or(Some((0, 0))) else {
+        let Some((create_revision, mod_revision)) =
+            self.live_keys.remove(key).unwrap_or(Some((0, 0)))
+        else {
             return;
         };
         let new_deletion = || Deletion {
@@ -62,8 +64,8 @@ impl Deletions {
             last_revision: revision,
             keys: 0,
             example: key.into(),
-            create_revision: created,
-            mod_revision: written,
+            create_revision,
+            mod_revision,
         };
         self.by_revision
             .entry(revision)
@@ -168,17 +170,17 @@ fn burst(steps: &[Deletion]) -> Option<Deletion> {
 /// Returns the index of the earliest step before which the most keys of the run had their final values.
 fn best_start(run: &[Deletion]) -> usize {
     // A key has its final value from the first step after its last write until its own step.
-    let mut gained = vec![0_usize; run.len()];
+    let mut keys_gained = vec![0_usize; run.len()];
     for (index, step) in run.iter().enumerate() {
         let from =
             run[..index].partition_point(|deletion| deletion.first_revision <= step.mod_revision);
-        gained[from] += step.keys;
+        keys_gained[from] += step.keys;
     }
     let mut keys = 0;
     let mut max_keys = 0;
     let mut best = 0;
-    for (index, (step, gained)) in run.iter().zip(gained).enumerate() {
-        keys += gained;
+    for (index, (step, keys_gained)) in run.iter().zip(keys_gained).enumerate() {
+        keys += keys_gained;
         if keys > max_keys {
             max_keys = keys;
             best = index;
@@ -319,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_script_that_deletes_several_keys_per_step_is_listed_as_a_whole() {
+    fn a_script_that_deletes_several_keys_per_step_is_listed_as_one_burst() {
         for gap in [1, 300, 5000] {
             let mut history = Deletions::default();
             let steps = (0..50).map(|step| 100_000 + step * gap);
@@ -341,9 +343,9 @@ mod tests {
             history.delete_at([3]);
             for revision in 4..19_i64 {
                 let key = format!("k{revision}");
-                let created = if is_new { revision } else { 2 };
-                let written = Some((created, revision));
-                history.live_keys.insert(key.as_bytes().into(), written);
+                let create_revision = if is_new { revision } else { 2 };
+                let revisions = Some((create_revision, revision));
+                history.live_keys.insert(key.as_bytes().into(), revisions);
                 history.add_event(EventType::Delete, &key, revision + 15, 0);
             }
             let spans = history.spans(0);
@@ -353,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_script_that_updates_each_key_before_deleting_it_is_listed_as_a_whole() {
+    fn a_script_that_updates_each_key_before_deleting_it_is_listed_as_one_burst() {
         let mut history = Deletions::default();
         history.delete_at([5; 100].into_iter().chain([6, 7]));
         for revision in (50_000..50_060).step_by(2) {

@@ -52,9 +52,12 @@ pub(super) fn with_prefix_advice(error: Error, prefix: &[u8]) -> Failure {
 
 /// Builds the start of a `backup` command, using the same installation as this command.
 pub(super) fn backup_command() -> String {
-    let mut program = PathBuf::from(env::args_os().next().unwrap_or_default());
-    if program.ends_with("etcdctl") {
-        program.set_file_name("etcdutl");
+    let mut binary_path = PathBuf::from(env::args_os().next().unwrap_or_default());
+    if binary_path.ends_with("etcdctl") {
+        binary_path.set_file_name("etcdutl");
     }
-    format!("{} backup", bytes_for_shell(program.as_os_str().as_bytes()))
+    format!(
+        "{} backup",
+        bytes_for_shell(binary_path.as_os_str().as_bytes())
+    )
 }

@@ -1,7 +1,7 @@
 //! Reads the events that a cluster has retained, by watching from the oldest revision.
 //!
 //! Invariant: the read ends only on proof that it is complete, which is an event or a progress notification at the
-//! newest revision. Silence proves nothing, because a member may still be reading its history.
+//! newest revision. An idle watch proves nothing, because a member may still be reading its history.
 
 use std::{cell::RefCell, future::pending, time::Duration};
 
@@ -45,20 +45,20 @@ pub(super) async fn read<T: Default>(
     let work = async {
         tokio::select! {
             result = collect(cx, ranges, newest, &add) => return result,
-            () = ignores_progress_requests(&cx.cluster, ranges, newest) => {}
+            () = ignores_progress_requests(&cx.client, ranges, newest) => {}
         }
         let warning = "Warning: the endpoint does not answer progress requests, so the history of all keys is \
                        being read. If it is a proxy, connecting to a member is faster";
         spinner.suspend(|| note(warning));
         // Every revision has an event, so a watch on all keys reaches `newest` without a progress notification.
-        let add_wanted = |collected: &mut T, event: &Event| {
+        let add_if_in_range = |collected: &mut T, event: &Event| {
             let key = event.kv.as_ref().map_or(&[][..], |record| &record.key[..]);
             if ranges.iter().any(|range| contains(range, key)) {
                 add(collected, event);
             }
         };
         let all_keys = [(OPEN_END.into(), LAST_KEY.into())];
-        collect(cx, &all_keys, newest, &add_wanted).await
+        collect(cx, &all_keys, newest, &add_if_in_range).await
     };
     let reminders = async {
         loop {
@@ -81,26 +81,26 @@ fn contains((start, end): &KeyRange, key: &[u8]) -> bool {
 
 /// Completes only if the endpoint ignores progress requests, as etcd's gRPC proxy does. A member also ignores them for
 /// a watch that has not caught up, so this uses separate watches with little history to read.
-async fn ignores_progress_requests(cluster: &Client, ranges: &[KeyRange], newest: i64) {
+async fn ignores_progress_requests(client: &Client, ranges: &[KeyRange], newest: i64) {
     let Some((key, _)) = ranges.first() else {
         return pending().await;
     };
     // Neither is enough by itself: the newest revision may be a large delete that takes long to read, and older etcd
     // versions start a watch without a revision in the future, so they may ignore its requests until the next write.
     tokio::join!(
-        gets_no_progress(cluster, key, newest),
-        gets_no_progress(cluster, key, 0)
+        receives_no_progress_notification(client, key, newest),
+        receives_no_progress_notification(client, key, 0)
     );
 }
 
 /// Completes only if a watch from this revision gets no response to its progress requests.
-async fn gets_no_progress(cluster: &Client, key: &Bytes, start_revision: i64) {
+async fn receives_no_progress_notification(client: &Client, key: &Bytes, start_revision: i64) {
     let request = WatchCreateRequest {
         key: key.clone(),
         start_revision,
         ..WatchCreateRequest::default()
     };
-    let mut watch = Watch::new(cluster, request);
+    let mut watch = Watch::new(client, request);
     let mut requests = 0;
     while requests <= MAX_IGNORED_PROGRESS_REQUESTS {
         tokio::select! {
@@ -110,7 +110,7 @@ async fn gets_no_progress(cluster: &Client, key: &Bytes, start_revision: i64) {
                     return pending().await;
                 }
             }
-            result = wait_until_idle(cluster, key) => {
+            result = wait_until_idle(client, key) => {
                 watch.request_progress();
                 requests += usize::from(result.is_ok());
             }
@@ -146,9 +146,9 @@ async fn scan(
             start_revision: oldest + 1,
             ..WatchCreateRequest::default()
         };
-        let mut watch = Watch::new(&cx.cluster, request);
-        let canceled = loop {
-            let response = next_response(&cx.cluster, key, &mut watch, newest);
+        let mut watch = Watch::new(&cx.client, request);
+        let cancel_response = loop {
+            let response = next_response(&cx.client, key, &mut watch, newest);
             let response = cx.connection.with_idle_timeout(response).await?;
             if response.canceled {
                 break response;
@@ -158,7 +158,7 @@ async fn scan(
                 return Ok(oldest);
             }
         };
-        let oversized = oversized_revision(&cx.cluster, key, &canceled);
+        let oversized = oversized_revision(&cx.client, key, &cancel_response);
         if let Some(revision) = cx.connection.with_idle_timeout(oversized).await? {
             let message = format!(
                 "cannot read the history: revision {revision} deleted more keys than the member can report. To restore \
@@ -168,15 +168,15 @@ async fn scan(
             return Err(Failure::new(1, message));
         }
         // The compaction revision is reported only when a watch is canceled.
-        if canceled.compact_revision <= oldest {
-            let reason = match &*canceled.cancel_reason {
+        if cancel_response.compact_revision <= oldest {
+            let reason = match &*cancel_response.cancel_reason {
                 "" => "the watch was canceled; if the endpoint is a proxy, connect to a member",
                 reason => reason,
             };
             let message = format!("cannot read the history: {reason}");
             return Err(Failure::new(1, message));
         }
-        oldest = canceled.compact_revision;
+        oldest = cancel_response.compact_revision;
     }
     Ok(oldest)
 }
@@ -184,7 +184,7 @@ async fn scan(
 /// Returns the next watch response. If the watch is idle, requests a progress notification, and returns it only if it
 /// has reached revision `newest`.
 async fn next_response(
-    cluster: &Client,
+    client: &Client,
     key: &Bytes,
     watch: &mut Watch,
     newest: i64,
@@ -193,7 +193,7 @@ async fn next_response(
     loop {
         let response = tokio::select! {
             response = watch.next() => response?,
-            result = wait_until_idle(cluster, key) => {
+            result = wait_until_idle(client, key) => {
                 result?;
                 watch.request_progress();
                 has_requested_progress = true;
@@ -213,9 +213,9 @@ async fn next_response(
 ///
 /// etcd 3.4.16 sends progress notifications even for a watch that has not caught up. However, it does not create new
 /// watches while it is reading history. Creating a second watch therefore waits until that read has finished.
-async fn wait_until_idle(cluster: &Client, key: &Bytes) -> Result<(), Error> {
+async fn wait_until_idle(client: &Client, key: &Bytes) -> Result<(), Error> {
     sleep(IDLE_DELAY).await;
-    cluster.key(key).watch().await.map(drop)
+    client.key(key).watch().await.map(drop)
 }
 
 /// Returns the revision up to which the watch has delivered all events.

@@ -56,7 +56,7 @@ pub struct Context {
     /// The connection options, which set the timeouts.
     pub connection: Connection,
     /// A client for the cluster.
-    pub cluster: Client,
+    pub client: Client,
     /// Whether the report is printed as JSON.
     pub is_json: bool,
     /// Whether keys are printed in hexadecimal.
@@ -123,7 +123,7 @@ pub async fn undelete(mut cx: Context, options: Options) -> Outcome {
         count_only: true,
         ..RangeRequest::default()
     };
-    let probe_result = cx.cluster.call(probe).await;
+    let probe_result = cx.client.call(probe).await;
     let probe_result =
         probe_result.map_err(|error| errors::with_prefix_advice(error, &prefixes[0]));
     let header = probe_result?.header;
@@ -134,13 +134,13 @@ pub async fn undelete(mut cx: Context, options: Options) -> Outcome {
         .connection
         .effective_command_timeout()
         .unwrap_or(LONG_TIMEOUT);
-    cx.cluster = cx.cluster.with_timeout(timeout);
+    cx.client = cx.client.with_timeout(timeout);
     if is_search {
         return search::search(&cx, &prefixes, &registry, start_revision).await;
     }
     let mut source = match file {
         "" => Source::history(
-            &cx.cluster,
+            &cx.client,
             requested_revision.unwrap_or(start_revision),
             start_revision,
         )?,

@@ -49,13 +49,13 @@ impl Report<'_> {
         let keys = output::pluralize(self.keys.len(), "key");
         let mut text = format!("Revision {} has {keys}:\n", self.revision);
         for (verdict, _, line) in VERDICTS {
-            let would = match self.is_dry_run && verdict.writes() {
+            let verb_prefix = match self.is_dry_run && verdict.writes() {
                 true => "would be ",
                 false => "",
             };
             match self.count(verdict) {
                 0 => {}
-                count => text += &format!("  {count} {would}{line}\n"),
+                count => text += &format!("  {count} {verb_prefix}{line}\n"),
             }
         }
         if self.count(Verdict::Unchanged) == self.keys.len() {
@@ -111,11 +111,11 @@ impl Report<'_> {
             Verdict::TooLarge | Verdict::Denied | Verdict::Unreadable => true,
             _ => self.is_dry_run,
         });
-        listed.filter_map(|(listed, verdict)| {
+        listed.filter_map(|(listed_key, verdict)| {
             let (_, name, _) = VERDICTS
                 .iter()
                 .find(|(candidate, ..)| candidate == verdict)?;
-            Some((&*listed.key, *name))
+            Some((&*listed_key.key, *name))
         })
     }
 }

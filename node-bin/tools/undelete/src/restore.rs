@@ -84,34 +84,43 @@ impl Restore<'_> {
             let total = self.keys.len();
             let text = format!(
                 "{}\nStopped after {processed} of {total} keys. It is safe to repeat the command.",
-                failure.text
+                failure.message
             );
-            return Err(Failure { text, ..failure });
+            return Err(Failure {
+                message: text,
+                ..failure
+            });
         }
         self.check_verdicts(&findings.verdicts).and(print_result)
     }
 
     async fn plan_and_write(&self, findings: &mut Findings) -> Outcome {
         // Always do a dry run first, so that the checks know all writes.
-        let planned = if self.is_dry_run {
+        let planned_verdicts = if self.is_dry_run {
             &mut findings.verdicts
         } else {
             &mut Vec::new()
         };
-        let size = self.batches(true).run(&self.keys, planned).await?;
-        let shortage = space::quota_shortage(&self.cx.cluster, size).await;
+        let size = self
+            .batch_writer(true)
+            .run(&self.keys, planned_verdicts)
+            .await?;
+        let shortage = space::quota_shortage(&self.cx.client, size).await;
         findings.bytes = size.estimate;
         findings.exceeds_quota = shortage.is_some();
         let mut failed_checks: Vec<_> = shortage
             .into_iter()
-            .chain(unreadable_advice(planned))
+            .chain(unreadable_advice(planned_verdicts))
             .collect();
-        let mut writes = self.keys.iter().zip(planned.iter());
-        if writes.any(|(listed, verdict)| verdict.writes() && self.registry.contains(&listed.key)) {
-            // Check even if another check has failed or is overridden, so that the user knows all that --force accepts.
+        let mut writes = self.keys.iter().zip(planned_verdicts.iter());
+        if writes.any(|(listed_key, verdict)| {
+            verdict.writes() && self.registry.contains(&listed_key.key)
+        }) {
+            // Run this check even if another one has failed or is overridden, so that the user sees everything that
+            // --force would override.
             if self.namespace.is_none() || self.is_dry_run {
                 note(&format!("Warning: {}", controllers::ADVICE));
-            } else if controllers::are_running(&self.cx.cluster, &self.registry).await? {
+            } else if controllers::are_running(&self.cx.client, &self.registry).await? {
                 failed_checks.push(format!(
                     "kube-controller-manager is running: its leader lease is being renewed. {}. To restore the \
                      namespace anyway, add --force",
@@ -129,16 +138,16 @@ impl Restore<'_> {
         if !failed_checks.is_empty() {
             findings.rejection = Some(failed_checks.join(".\nIn addition, "));
         } else if !self.is_dry_run {
-            let batches = self.batches(false);
-            batches.run(&self.keys, &mut findings.verdicts).await?;
+            let writer = self.batch_writer(false);
+            writer.run(&self.keys, &mut findings.verdicts).await?;
         }
         Ok(())
     }
 
-    fn batches(&self, is_dry_run: bool) -> BatchWriter<'_> {
+    fn batch_writer(&self, is_dry_run: bool) -> BatchWriter<'_> {
         let unit = if is_dry_run { "keys checked" } else { "keys" };
         BatchWriter {
-            cluster: &self.cx.cluster,
+            client: &self.cx.client,
             source: &self.source,
             registry: &self.registry,
             rules: self.rules,

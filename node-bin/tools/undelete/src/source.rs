@@ -27,8 +27,8 @@ use crate::errors::backup_command;
 pub(super) const MAX_TXN_KEYS: usize = 128;
 /// Number of keys in the first page of a listing.
 const FIRST_PAGE_KEYS: i64 = 1000;
-/// Each page after the first holds at least `1 / PAGES` of the remaining keys. A member counts all remaining keys for
-/// each page, so listing with fixed-size pages would take quadratic time.
+/// Each page after the first holds at least `1 / PAGE_DIVISOR` of the remaining keys. A member counts all remaining
+/// keys for each page, so listing with fixed-size pages would take quadratic time.
 const PAGE_DIVISOR: i64 = 32;
 
 pub(super) enum Source {
@@ -55,7 +55,7 @@ pub(super) enum RecordError {
 }
 
 impl Source {
-    pub(super) fn history(cluster: &Client, revision: i64, newest: i64) -> Outcome<Source> {
+    pub(super) fn history(client: &Client, revision: i64, newest: i64) -> Outcome<Source> {
         if revision > newest {
             let message = format!(
                 "--rev {revision} is a future revision: the cluster is at {newest}. Omit --rev to list recent \
@@ -63,7 +63,7 @@ impl Source {
             );
             return Err(Failure::new(1, message));
         }
-        Ok(Source::History(Box::new(cluster.clone()), revision, None))
+        Ok(Source::History(Box::new(client.clone()), revision, None))
     }
 
     /// Opens a snapshot file at this revision, or at its latest revision if none is given.
@@ -97,9 +97,9 @@ impl Source {
     }
 
     /// Selects another revision, which the source must contain.
-    pub(super) fn set_revision(&mut self, new: i64) {
+    pub(super) fn set_revision(&mut self, new_revision: i64) {
         let (Source::History(_, revision, _) | Source::File(_, revision)) = self;
-        *revision = new;
+        *revision = new_revision;
     }
 
     /// Lists the wanted keys under these disjoint prefixes in creation order. Fails if there are none.
@@ -111,10 +111,10 @@ impl Source {
         let _spinner = progress::spinner("listing the keys");
         let mut keys = Vec::new();
         match self {
-            Source::History(cluster, revision, _) => {
+            Source::History(client, revision, _) => {
                 for key_prefix in prefixes {
                     let result =
-                        list_keys(cluster, key_prefix, *revision, &is_wanted, &mut keys).await;
+                        list_keys(client, key_prefix, *revision, &is_wanted, &mut keys).await;
                     result.map_err(with_advice)?;
                 }
             }
@@ -136,20 +136,20 @@ impl Source {
             );
             return Err(Failure::new(1, message));
         }
-        keys.sort_unstable_by(|a, b| (a.created, &a.key).cmp(&(b.created, &b.key)));
+        keys.sort_unstable_by(|a, b| (a.create_revision, &a.key).cmp(&(b.create_revision, &b.key)));
         Ok(keys)
     }
 
     /// Copies the records of the [`keys`](Self::keys) out of the history. On error, the records copied so far are kept.
     pub(super) async fn spool(&mut self, keys: &[ListedKey]) -> Result<(), RecordError> {
-        let Source::History(cluster, revision, spool) = self else {
+        let Source::History(client, revision, spool) = self else {
             return Ok(());
         };
         let bar = progress::counter("values read", keys.len() as u64);
         let spool = spool.insert(Spool::create()?);
         let mut size = MAX_TXN_KEYS;
         while let Some(batch) = keys[spool.len()..].chunks(size).next() {
-            match old_records(cluster, batch, *revision).await {
+            match old_records(client, batch, *revision).await {
                 Err(RecordError::Rpc(error)) if is_too_large(&error) && size > 1 => size /= 2,
                 records => records?.iter().try_for_each(|record| spool.push(record))?,
             }
@@ -170,7 +170,7 @@ impl Source {
                 let positions = (position..spool.len()).take(keys.len());
                 positions.map(|index| Ok(spool.record(index)?)).collect()
             }
-            Source::History(cluster, revision, _) => old_records(cluster, keys, *revision).await,
+            Source::History(client, revision, _) => old_records(client, keys, *revision).await,
             Source::File(file, _) => keys.iter().map(|key| Ok(file.record(key)?)).collect(),
         }
     }
@@ -187,7 +187,7 @@ impl Source {
 
 /// Appends the wanted keys under a prefix, reading them page by page.
 async fn list_keys(
-    cluster: &Client,
+    client: &Client,
     key_prefix: &[u8],
     revision: i64,
     is_wanted: impl Fn(&[u8]) -> bool,
@@ -204,7 +204,7 @@ async fn list_keys(
     };
     let mut limit_max = i64::MAX;
     loop {
-        let page = match cluster.call(request.clone()).await {
+        let page = match client.call(request.clone()).await {
             Err(error) if is_too_large(&error) && request.limit > 1 => {
                 request.limit /= 2;
                 limit_max = request.limit;
@@ -212,12 +212,12 @@ async fn list_keys(
             }
             page => page?,
         };
-        let wanted = page.kvs.iter().filter(|record| is_wanted(&record.key));
+        let matching_records = page.kvs.iter().filter(|record| is_wanted(&record.key));
         // Copy the key, because a slice would keep the whole response in memory.
-        keys.extend(wanted.map(|record| ListedKey {
+        keys.extend(matching_records.map(|record| ListedKey {
             key: record.key[..].into(),
-            created: record.create_revision,
-            written: Revision::new(record.mod_revision, 0),
+            create_revision: record.create_revision,
+            mod_revision: Revision::new(record.mod_revision, 0),
         }));
         let Some(last) = page.kvs.last().filter(|_| page.more) else {
             return Ok(());
@@ -228,23 +228,23 @@ async fn list_keys(
 }
 
 async fn old_records(
-    cluster: &Client,
+    client: &Client,
     keys: &[ListedKey],
     revision: i64,
 ) -> Result<Vec<KeyValue>, RecordError> {
-    let records: Option<_> = read(cluster, keys, revision).await?.into_iter().collect();
+    let records: Option<_> = read(client, keys, revision).await?.into_iter().collect();
     records.ok_or(RecordError::Missing(revision))
 }
 
 /// Reads keys in one transaction. Revision 0 means the latest.
 pub(super) async fn read(
-    cluster: &Client,
+    client: &Client,
     keys: &[ListedKey],
     revision: i64,
 ) -> Result<Vec<Option<KeyValue>>, Error> {
-    let get = |listed: &ListedKey| RequestOp {
+    let get = |listed_key: &ListedKey| RequestOp {
         request: Some(request_op::Request::RequestRange(RangeRequest {
-            key: Bytes::copy_from_slice(&listed.key),
+            key: Bytes::copy_from_slice(&listed_key.key),
             revision,
             ..RangeRequest::default()
         })),
@@ -253,7 +253,7 @@ pub(super) async fn read(
         success: keys.iter().map(get).collect(),
         ..TxnRequest::default()
     };
-    let mut results = cluster.call(request).await?.responses.into_iter();
+    let mut results = client.call(request).await?.responses.into_iter();
     let records = keys.iter().map(|_| match results.next()?.response? {
         response_op::Response::ResponseRange(mut range) => range.kvs.pop(),
         _ => None,

@@ -63,11 +63,11 @@ impl AddAssign for Size {
 
 /// Explains why the writes would exceed the member's quota, or returns `None` if they fit. If the quota is unknown,
 /// prints a warning and returns `None`.
-pub(super) async fn quota_shortage(cluster: &Client, needed: Size) -> Option<String> {
+pub(super) async fn quota_shortage(client: &Client, needed: Size) -> Option<String> {
     if needed.estimate == 0 {
         return None;
     }
-    let warning = match cluster.call(StatusRequest {}).await {
+    let warning = match client.call(StatusRequest {}).await {
         // A negative quota is unlimited.
         Ok(status) if status.db_size_quota != 0 => {
             return shortage_for_quota(u64::try_from(status.db_size_quota).ok()?, &status, needed);

@@ -22,8 +22,8 @@ impl Spool {
     pub(super) fn create() -> io::Result<Spool> {
         let file = tempfile::tempfile()?;
         let end_offsets = Vec::new();
-        let sizes = rustix::fs::fstatvfs(&file)?;
-        let bytes_max = sizes.f_bavail.saturating_mul(sizes.f_frsize) / SPACE_DIVISOR;
+        let fs_stats = rustix::fs::fstatvfs(&file)?;
+        let bytes_max = fs_stats.f_bavail.saturating_mul(fs_stats.f_frsize) / SPACE_DIVISOR;
         Ok(Spool {
             file,
             bytes_max,

@@ -80,10 +80,10 @@ impl Survivor {
         let mut reports = Vec::from_iter(responses.into_iter().flatten());
         boot::check_not_replaced(cluster, &reports)?;
         reports.retain(|report| report.cluster == cluster.0);
-        let Some(best) = reports.iter().max_by_key(|report| report.applied) else {
+        let Some(newest_report) = reports.iter().max_by_key(|report| report.applied) else {
             return Ok(());
         };
-        let voters = best.membership.conf_state().voters;
+        let voters = newest_report.membership.conf_state().voters;
         let is_available =
             |voter: &&u64| **voter == id.0 || reports.iter().any(|report| report.id == **voter);
         if voters.iter().filter(is_available).count() > voters.len() / 2 {
@@ -93,17 +93,17 @@ impl Survivor {
                 self.settings.dir.display()
             )));
         }
-        if let Some(old) = reports
+        if let Some(legacy_report) = reports
             .iter()
             .find(|report| report.last_term == 0 && report.applied > 0)
         {
             return Err(StartError::Settings(format!(
                 "member {} may have a newer log, but its release does not report its last index; upgrade it first",
-                old.id
+                legacy_report.id
             )));
         }
-        let last = self.log.last_index();
-        let local_position = (self.log.term(last).unwrap_or_default(), last);
+        let last_index = self.log.last_index();
+        let local_position = (self.log.term(last_index).unwrap_or_default(), last_index);
         let log_position = |report: &&StatusReport| (report.last_term, report.last_index);
         match reports
             .iter()
@@ -136,7 +136,7 @@ impl Survivor {
             directory::load(&self.snapshots, &self.log, state, stored)?;
         // Check the cluster name before applying any command, because the application may make the command durable
         // immediately.
-        super::check_name(&bookmark, new_cluster)?;
+        super::check_cluster_id_unused(&bookmark, new_cluster)?;
         let start_index = bookmark.index;
         let app_applied_index = directory::applied_index(&*state)?;
         for entry in self

@@ -41,15 +41,15 @@ impl BackgroundWrite {
         let is_cancelled = Arc::<AtomicBool>::default();
         let snapshots = snapshots.clone();
         let header = bookmark.header();
-        let flag = is_cancelled.clone();
+        let cancel_flag = is_cancelled.clone();
         let write = move || {
-            let written = snapshots.write(&header, is_durable, |writer| {
-                view(&mut Cancellable(writer, &flag))?;
+            let write_result = snapshots.write(&header, is_durable, |writer| {
+                view(&mut Cancellable(writer, &cancel_flag))?;
                 // Check for cancellation again, because the application's view may have ignored the cancellation error
                 // and left the file incomplete.
-                Cancellable(writer, &flag).flush()
+                Cancellable(writer, &cancel_flag).flush()
             });
-            let _ = result_tx.send(written);
+            let _ = result_tx.send(write_result);
         };
         Ok(BackgroundWrite {
             snapshot: bookmark.snapshot(),
@@ -68,7 +68,7 @@ impl BackgroundWrite {
     /// Waits up to `timeout` for the thread to finish, and returns its result if it does.
     pub(super) fn result(&self, timeout: Duration) -> Option<io::Result<Arc<SnapshotFile>>> {
         match self.result.recv_timeout(timeout) {
-            Ok(written) => Some(written),
+            Ok(write_result) => Some(write_result),
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => Some(Err(io::Error::other(
                 "the background snapshot writer panicked",

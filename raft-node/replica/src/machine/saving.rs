@@ -54,7 +54,7 @@ pub(crate) struct SnapshotState {
     diverged_backup_failed: bool,
     failures: u32,
     retry_at: Option<Instant>,
-    /// The damage that prevented a received snapshot file from being opened.
+    /// The corruption that prevented a received snapshot file from being opened.
     pub(super) corruption: Option<Corruption>,
 }
 
@@ -130,9 +130,9 @@ impl<S: Application> Machine<S> {
                 Some(view) => self.start_writing(true, view)?,
                 None if is_urgent || self.shared.snapshot_slot.may_write() => {
                     let started = Instant::now();
-                    let written = self.write_file(true);
+                    let write_result = self.write_file(true);
                     self.shared.snapshot_slot.record_write(started.elapsed());
-                    written?;
+                    write_result?;
                 }
                 None => {}
             }
@@ -156,7 +156,7 @@ impl<S: Application> Machine<S> {
             ));
         }
         self.finish_writing(Duration::ZERO)?;
-        if self.sendable().is_none() && self.snapshot_state.background_write.is_none() {
+        if self.sendable_snapshot().is_none() && self.snapshot_state.background_write.is_none() {
             if self.is_backing_off() {
                 return Err(unavailable(
                     "the previous attempt to write a snapshot failed; waiting before retrying",
@@ -180,17 +180,17 @@ impl<S: Application> Machine<S> {
             self.finish_writing(SEND_WAIT)?;
         }
         let file = self
-            .sendable()
+            .sendable_snapshot()
             .ok_or_else(|| unavailable("the snapshot is still being written"))?;
         self.snapshot_state.unsent_since = None;
         Ok(file)
     }
 
-    fn sendable(&self) -> Option<(Snapshot, Arc<SnapshotFile>)> {
-        let members = |snapshot: &Snapshot| snapshot.metadata.clone()?.conf_state;
-        let current = members(&self.bookmark.snapshot());
+    fn sendable_snapshot(&self) -> Option<(Snapshot, Arc<SnapshotFile>)> {
+        let conf_state = |snapshot: &Snapshot| snapshot.metadata.clone()?.conf_state;
+        let current = conf_state(&self.bookmark.snapshot());
         let newest = self.snapshot_state.newest.clone();
-        newest.filter(|(snapshot, file)| members(snapshot) == current && !file.is_corrupt())
+        newest.filter(|(snapshot, file)| conf_state(snapshot) == current && !file.is_corrupt())
     }
 
     /// Writes a backup. If the state provides a view, returns the view to the requester instead, which then writes the
@@ -223,10 +223,10 @@ impl<S: Application> Machine<S> {
         self.commit_or_fail();
         let id = self.shared.id;
         let path = snapshots.diverged_path();
-        let written =
+        let write_result =
             snapshots.write_diverged(&self.bookmark.header(), |writer| self.write_state(writer));
-        self.snapshot_state.diverged_backup_failed = written.is_err();
-        match written {
+        self.snapshot_state.diverged_backup_failed = write_result.is_err();
+        match write_result {
             Ok(()) => {
                 tracing::warn!(local_member_id = %id, path = %path.display(), "saved a copy of the state, because it differs from another member's")
             }
@@ -321,11 +321,11 @@ impl<S: Application> Machine<S> {
     fn write_file(&mut self, is_durable: bool) -> Result<(), SnapshotError> {
         let started = Instant::now();
         let header = self.bookmark.header();
-        let written = self
+        let write_result = self
             .snapshot_state
             .snapshots
             .write(&header, is_durable, |writer| self.write_state(writer));
-        self.record_write_result(self.bookmark.snapshot(), is_durable, started, written)
+        self.record_write_result(self.bookmark.snapshot(), is_durable, started, write_result)
     }
 
     fn start_writing(&mut self, is_durable: bool, view: View) -> Result<(), SnapshotError> {
@@ -337,7 +337,7 @@ impl<S: Application> Machine<S> {
             is_durable,
             view,
         ) {
-            Ok(writing) => self.snapshot_state.background_write = Some(writing),
+            Ok(background_write) => self.snapshot_state.background_write = Some(background_write),
             Err(error) => self.record_write_result(
                 self.bookmark.snapshot(),
                 is_durable,
@@ -349,21 +349,21 @@ impl<S: Application> Machine<S> {
     }
 
     fn finish_writing(&mut self, timeout: Duration) -> Result<(), SnapshotError> {
-        let written = self
+        let write_result = self
             .snapshot_state
             .background_write
             .as_ref()
-            .and_then(|writing| writing.result(timeout));
-        let Some((writing, written)) =
-            written.and_then(|result| Some((self.snapshot_state.background_write.take()?, result)))
+            .and_then(|background_write| background_write.result(timeout));
+        let Some((background_write, write_result)) = write_result
+            .and_then(|result| Some((self.snapshot_state.background_write.take()?, result)))
         else {
             return Ok(());
         };
         self.record_write_result(
-            writing.snapshot.clone(),
-            writing.is_durable,
-            writing.started_at,
-            written,
+            background_write.snapshot.clone(),
+            background_write.is_durable,
+            background_write.started_at,
+            write_result,
         )
     }
 
@@ -373,9 +373,9 @@ impl<S: Application> Machine<S> {
         snapshot: Snapshot,
         is_durable: bool,
         started: Instant,
-        written: io::Result<Arc<SnapshotFile>>,
+        write_result: io::Result<Arc<SnapshotFile>>,
     ) -> Result<(), SnapshotError> {
-        let error = match written {
+        let error = match write_result {
             Ok(file) => {
                 self.snapshot_state.newest = Some((snapshot.clone(), file));
                 self.snapshot_state.failures = 0;

@@ -19,7 +19,7 @@ impl<S: Application> Replica<S> {
     /// restart. Returns the snapshot's index. This waits for the disk and the application, with no timeout.
     pub async fn snapshot(&self) -> Result<u64, Error> {
         let target_index = self.status().applied;
-        self.running.node.force_snapshot(target_index);
+        self.supervisor.node.force_snapshot(target_index);
         while self.status().snapshot_index < target_index {
             self.check_running()?;
             if self.health().borrow().fault() == Some(Fault::DiskFull) {
@@ -42,25 +42,26 @@ impl<S: Application> Replica<S> {
     /// the backup, so run it on a follower. If members have [diverged](crate::Builder::compare_states_every), this
     /// method refuses to overwrite an existing file.
     pub async fn backup(&self, path: impl Into<PathBuf>) -> Result<u64, Error> {
-        let shared = &self.running.shared;
+        let shared = &self.supervisor.shared;
         let path = path.into();
         let deadline = self.deadline();
         let backup_path = path.clone();
-        let snapshots = self.running.snapshots.clone();
-        let differs = !shared.differing_members.lock().is_empty();
-        let is_protected = move || backup_path.exists() && (differs || snapshots.has_diverged());
+        let snapshots = self.supervisor.snapshots.clone();
+        let has_differing_members = !shared.differing_members.lock().is_empty();
+        let is_protected =
+            move || backup_path.exists() && (has_differing_members || snapshots.has_diverged());
         if spawn_blocking(is_protected).await.unwrap_or(true) {
             return Err(ErrorKind::Backup(format!(
                 "{} may hold the last good state from before the members diverged; choose a new file, or delete {} \
                  once the divergence is repaired",
                 path.display(),
-                self.running.snapshots.diverged_path().display()
+                self.supervisor.snapshots.diverged_path().display()
             ))
             .into());
         }
         let request_id = shared.request_id();
         let (reply, response) = oneshot::channel();
-        let data = entry::mark(request_id, shared.id, Mark::Backup);
+        let data = entry::encode_mark(request_id, shared.id, Mark::Backup);
         {
             let mut pending = shared.backups.lock();
             pending.retain(|_, backup| !backup.reply.is_closed());
@@ -76,7 +77,7 @@ impl<S: Application> Replica<S> {
         while shared.backups.lock().contains_key(&request_id) {
             let attempt = async {
                 self.await_leader(deadline).await?;
-                let proposal = self.running.node.propose(request_id, data.clone());
+                let proposal = self.supervisor.node.propose(request_id, data.clone());
                 self.await_outcome(self.attempt_deadline(deadline), proposal)
                     .await
             };
@@ -91,17 +92,18 @@ impl<S: Application> Replica<S> {
             }
         }
         let backup_error = |error| ErrorKind::Backup(format!("{}: {error}", path.display()));
-        let written = match response.await {
-            Ok(Backup::Written(written)) => written,
+        let write_result = match response.await {
+            Ok(Backup::Written(write_result)) => write_result,
             Ok(Backup::View(header, view)) => {
                 let path = path.clone();
-                let written = spawn_blocking(move || snapshots::write_backup(&path, &header, view));
-                written
+                let write_result =
+                    spawn_blocking(move || snapshots::write_backup(&path, &header, view));
+                write_result
                     .await
                     .unwrap_or_else(|panic| Err(io::Error::other(panic)))
             }
             Err(_) => return Err(ErrorKind::Ended(self.wait_for_shutdown().await).into()),
         };
-        Ok(written.map_err(backup_error)?)
+        Ok(write_result.map_err(backup_error)?)
     }
 }

@@ -30,7 +30,7 @@ impl<S: Application> Replica<S> {
     /// Returns this member's view of the membership, sorted by ID. The list is up to date after a
     /// [`read`](Replica::read).
     pub fn members(&self) -> Vec<Member> {
-        self.running.shared.membership().members().collect()
+        self.supervisor.shared.membership().members().collect()
     }
 
     /// Adds a learner. Start it with [`join`](crate::Builder::join), then [`promote`](Replica::promote) it to a voter.
@@ -39,7 +39,7 @@ impl<S: Application> Replica<S> {
         id: impl Into<MemberId>,
         url: impl Into<String>,
     ) -> Result<(), Error> {
-        self.change(
+        self.change_membership(
             id.into(),
             Change::AddLearner(self.validate_url(url.into())?),
         )
@@ -48,13 +48,13 @@ impl<S: Application> Replica<S> {
 
     /// Promotes a learner to a voter. Waits for the learner to catch up, for at most the timeout.
     pub async fn promote(&self, id: impl Into<MemberId>) -> Result<(), Error> {
-        self.change(id.into(), Change::Promote).await
+        self.change_membership(id.into(), Change::Promote).await
     }
 
     /// Permanently removes a member, unless the responsive voters would no longer form a majority. The member [shuts
     /// down](Replica::wait_for_shutdown) when it learns of its removal, which may not happen until it next starts.
     pub async fn remove(&self, id: impl Into<MemberId>) -> Result<(), Error> {
-        self.change(id.into(), Change::Remove).await
+        self.change_membership(id.into(), Change::Remove).await
     }
 
     /// Changes a member's URL. Stop the member first, and afterwards start it at the new URL with its existing
@@ -66,14 +66,14 @@ impl<S: Application> Replica<S> {
     ) -> Result<(), Error> {
         let id = id.into();
         let url = self.validate_url(url.into())?;
-        if self.running.shared.url_of(id, url.clone()) != url {
+        if self.supervisor.shared.member_url(id, url.clone()) != url {
             let message = format!(
                 "`addresses` overrides the URL of member {}; restart the members without that override first",
                 id.0
             );
             return Err(ErrorKind::from(Rejection::Url(message)).into());
         }
-        self.change(id, Change::UpdateUrl(url)).await
+        self.change_membership(id, Change::UpdateUrl(url)).await
     }
 
     /// Transfers leadership to another voter. This must be called on the leader. Commands wait during the transfer, for
@@ -86,8 +86,8 @@ impl<S: Application> Replica<S> {
             return Ok(());
         }
         let mut leadership = self.leadership();
-        if let Err(error) = self.running.node.transfer_leadership(to).await {
-            let is_member = self.running.shared.membership().member(to).is_some();
+        if let Err(error) = self.supervisor.node.transfer_leadership(to).await {
+            let is_member = self.supervisor.shared.membership().member(to).is_some();
             return Err(Error::from(match error {
                 TransferError::NotVoter(_) if is_member => Rejection::NotVoter(to).into(),
                 TransferError::NotVoter(_) => Rejection::Unknown(to).into(),
@@ -95,12 +95,12 @@ impl<S: Application> Replica<S> {
                 _ => ErrorKind::NotLeader,
             }));
         }
-        let elected = timeout_at(
+        let election_result = timeout_at(
             deadline,
             leadership.wait_for(|current| current.leader == Some(to)),
         )
         .await;
-        let is_elected = matches!(elected.map(|current| current.is_ok()), Ok(true));
+        let is_elected = matches!(election_result.map(|current| current.is_ok()), Ok(true));
         is_elected
             .then_some(())
             .ok_or(Error::new(ErrorKind::Timeout, true))
@@ -109,9 +109,9 @@ impl<S: Application> Replica<S> {
     /// Transfers leadership if this member is the leader, so that the cluster does not have to wait for an election
     /// timeout. A voter whose state has diverged from the majority is chosen only if no other voter responds.
     pub(super) async fn step_down(&self) {
-        let running = &self.running;
+        let supervisor = &self.supervisor;
         let mut excluded = Vec::from_iter(
-            running
+            supervisor
                 .shared
                 .differing_members
                 .lock()
@@ -119,19 +119,19 @@ impl<S: Application> Replica<S> {
                 .copied()
                 .map(MemberId),
         );
-        if running.shared.is_diverged() || running.node.successor(&excluded).await.is_none() {
+        if supervisor.shared.is_diverged() || supervisor.node.successor(&excluded).await.is_none() {
             excluded.clear();
         }
         // If the transfer fails, the remaining members elect a leader on their own.
-        running.transfer_to_successor(excluded, "a stop").await;
+        supervisor.transfer_to_successor(excluded, "a stop").await;
     }
 
     fn validate_url(&self, url: String) -> Result<String, ErrorKind> {
-        check_url(&url, self.running.settings.has_tls)?;
+        check_url(&url, self.supervisor.settings.has_tls)?;
         Ok(url)
     }
 
-    async fn change(&self, id: MemberId, change: Change) -> Result<(), Error> {
+    async fn change_membership(&self, id: MemberId, change: Change) -> Result<(), Error> {
         let _request = self.track_request()?;
         let deadline = self.deadline();
         let mut may_still_apply = false;
@@ -185,14 +185,14 @@ impl<S: Application> Replica<S> {
         deadline: Instant,
     ) -> Result<(), Error> {
         let committed = *first_index.get_or_insert(self.catch_up(deadline).await?);
-        let current = self.running.shared.membership();
+        let current = self.supervisor.shared.membership();
         if current.reflects(id, change) {
             return Ok(());
         }
         let next = current.with_change(id, change).map_err(ErrorKind::from)?;
         if current.conf_state().voters != next.conf_state().voters {
-            let promoted = (*change == Change::Promote).then_some((id, committed));
-            let result = timeout_at(deadline, self.check_voters(&next, promoted)).await;
+            let promotion = (*change == Change::Promote).then_some((id, committed));
+            let result = timeout_at(deadline, self.check_voters(&next, promotion)).await;
             result
                 .map_err(|_| ErrorKind::Timeout)?
                 .map_err(ErrorKind::from)?;
@@ -200,8 +200,12 @@ impl<S: Application> Replica<S> {
         if (id, change) == (self.id(), &Change::Remove) {
             self.step_down().await;
         }
-        let change = change.encode(self.running.shared.request_id(), id, Some(current.version));
-        let proposal = self.running.node.propose_conf_change(change);
+        let change = change.encode(
+            self.supervisor.shared.request_id(),
+            id,
+            Some(current.version),
+        );
+        let proposal = self.supervisor.node.propose_conf_change(change);
         self.await_outcome(self.attempt_deadline(deadline), proposal)
             .await
             .map(drop)
@@ -212,27 +216,32 @@ impl<S: Application> Replica<S> {
     async fn check_voters(
         &self,
         next: &Membership,
-        promoted: Option<(MemberId, u64)>,
+        promotion: Option<(MemberId, u64)>,
     ) -> Result<(), Rejection> {
         let voters: Vec<Member> = next.voters().collect();
         let others = voters.iter().filter(|voter| voter.id != self.id());
         let urls: Vec<String> = others
-            .map(|voter| self.running.shared.url_of(voter.id, voter.url.clone()))
+            .map(|voter| {
+                self.supervisor
+                    .shared
+                    .member_url(voter.id, voter.url.clone())
+            })
             .collect();
-        let client = self.running.peers.config().client();
+        let client = self.supervisor.peers.config().client();
         let responses =
-            port::fetch_reports(&client, &urls, self.running.settings.report_timeout()).await;
+            port::fetch_reports(&client, &urls, self.supervisor.settings.report_timeout()).await;
         let mut reports: Vec<_> = responses
             .into_iter()
             .flatten()
-            .chain(port::report(&self.running.shared))
+            .chain(port::report(&self.supervisor.shared))
             .collect();
-        reports
-            .retain(|report| report.is_healthy && report.cluster == self.running.shared.cluster.0);
+        reports.retain(|report| {
+            report.is_healthy && report.cluster == self.supervisor.shared.cluster.0
+        });
         let mut unavailable = Vec::new();
         for voter in &voters {
             let report = reports.iter().find(|report| report.id == voter.id.0);
-            if let Some((learner, index)) = promoted.filter(|(learner, _)| *learner == voter.id)
+            if let Some((learner, index)) = promotion.filter(|(learner, _)| *learner == voter.id)
                 && !(voter.has_started && report.is_some_and(|report| report.applied >= index))
             {
                 return Err(Rejection::LearnerBehind(learner));

@@ -12,7 +12,7 @@ use std::{
 use raft_node::disk::{Access, Disk, DiskFile};
 use transport_http::SnapshotSource;
 
-use crate::codec::invalid;
+use crate::codec::invalid_data;
 
 pub(super) const CHECKSUM_BYTES: u64 = 4;
 /// Number of bytes written between syncs. Syncing a large file all at once would delay WAL syncs.
@@ -111,7 +111,7 @@ impl SnapshotFile {
         let bytes = file.size()?;
         let is_corrupt = AtomicBool::new(false);
         if bytes <= CHECKSUM_BYTES {
-            return Err(invalid("the file is truncated"));
+            return Err(invalid_data("the file is truncated"));
         }
         Ok(Arc::new(SnapshotFile {
             file,
@@ -154,27 +154,27 @@ impl Reader {
         } else {
             self.file.bytes
         } - self.position;
-        let wanted = remaining.min(buffer.len() as u64) as usize;
-        if wanted == 0 {
+        let read_len = remaining.min(buffer.len() as u64) as usize;
+        if read_len == 0 {
             return Ok(0);
         }
         let count = self
             .file
             .file
-            .read_at(&mut buffer[..wanted], self.position)?;
-        let read = &buffer[..count];
+            .read_at(&mut buffer[..read_len], self.position)?;
+        let chunk = &buffer[..count];
         if count == 0 {
-            return Err(invalid("the file is truncated"));
+            return Err(invalid_data("the file is truncated"));
         } else if is_content {
-            let new_bytes = read
+            let new_bytes = chunk
                 .get((self.checksummed_up_to - self.position) as usize..)
                 .unwrap_or_default();
             self.checksum = crc32c::crc32c_append(self.checksum, new_bytes);
             self.checksummed_up_to += new_bytes.len() as u64;
         } else if !self.checksum.to_be_bytes()[(self.position - content_len) as usize..]
-            .starts_with(read)
+            .starts_with(chunk)
         {
-            return Err(invalid("the file's checksum does not match"));
+            return Err(invalid_data("the file's checksum does not match"));
         }
         self.position += count as u64;
         Ok(count)

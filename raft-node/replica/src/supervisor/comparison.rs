@@ -19,22 +19,22 @@ use crate::{
     state::Application,
 };
 
-const ADVICE: &str = "stop writes, and determine which state is correct before you remove or add a member, because \
+const DIVERGENCE_ADVICE: &str = "stop writes, and determine which state is correct before you remove or add a member, because \
     the majority can also be wrong; the guide has the steps";
 
 impl<S: Application> Supervisor<S> {
     async fn propose_mark(&self) {
-        let request = self.shared.request_id();
-        let mark = entry::mark(request, self.shared.id, Mark::Compare);
+        let request_id = self.shared.request_id();
+        let mark = entry::encode_mark(request_id, self.shared.id, Mark::Compare);
         // A failure only postpones the comparison.
-        let _ = timeout(self.settings.timeout, self.node.propose(request, mark)).await;
+        let _ = timeout(self.settings.timeout, self.node.propose(request_id, mark)).await;
     }
 
     pub(super) async fn compare_states(&self) {
         let shared = &self.shared;
         let gauge = states_differ(&self.metrics.recorder);
         gauge.set(0);
-        let mut last = Comparison::default();
+        let mut last_comparison = Comparison::default();
         loop {
             // Members rate-limit hashing, so space the `Mark::Compare` entries far enough apart that no member skips
             // one. Otherwise, members might never have hashes for the same index.
@@ -52,16 +52,17 @@ impl<S: Application> Supervisor<S> {
                 continue;
             }
             let reports = self.fetch_member_reports(|_| true).await;
-            let members = shared.membership();
-            last.remote
-                .retain(|id, _| members.member(MemberId(*id)).is_some());
-            if let Some(comparison) =
-                compare(&local_hashes, &reports).filter(|comparison| comparison.supersedes(&last))
+            let membership = shared.membership();
+            last_comparison
+                .remote
+                .retain(|id, _| membership.member(MemberId(*id)).is_some());
+            if let Some(comparison) = compare(&local_hashes, &reports)
+                .filter(|comparison| comparison.supersedes(&last_comparison))
             {
-                last = comparison;
+                last_comparison = comparison;
             }
-            let agreement = last.agreement();
-            let differing_ids = last.differing_members();
+            let agreement = last_comparison.agreement();
+            let differing_ids = last_comparison.differing_members();
             gauge.set(u8::from(!differing_ids.is_empty()));
             shared.hash_agreement.send_replace(agreement);
             let was_known =
@@ -79,7 +80,7 @@ impl<S: Application> Supervisor<S> {
             }
             if !differing_ids.is_empty() {
                 tracing::error!(
-                    local_member_id = %shared.id, index = last.local.index, different = ?differing_ids, standing = ?agreement, advice = ADVICE,
+                    local_member_id = %shared.id, index = last_comparison.local.index, different = ?differing_ids, standing = ?agreement, advice = DIVERGENCE_ADVICE,
                     "the states of the members differ; check `apply` and `restore` for nondeterministic behavior"
                 );
             }
@@ -124,14 +125,14 @@ impl Comparison {
     /// Returns whether this result should replace `last`. A missing response from a member that is down must not turn a
     /// majority into a tie, or clear a known difference.
     fn supersedes(&self, last: &Comparison) -> bool {
-        let known = last.differing_members();
+        let known_differing = last.differing_members();
         let has_new_difference = self
             .differing_members()
             .iter()
-            .any(|id| !known.contains(id));
+            .any(|id| !known_differing.contains(id));
         let agrees_again = |id| self.remote.get(id) == Some(&self.local.hash);
         has_new_difference
-            || known.iter().all(agrees_again)
+            || known_differing.iter().all(agrees_again)
             || self.remote.len() >= last.remote.len()
     }
 }

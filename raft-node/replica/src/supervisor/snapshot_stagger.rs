@@ -95,9 +95,9 @@ impl<S: Application> Supervisor<S> {
             let mut leadership = self.node.leadership();
             let started = Instant::now();
             let mut wait_for_new_leader = async || {
-                let elected =
+                let leader_elected =
                     leadership.wait_for(|current| current.leader.is_some() && !current.is_self);
-                timeout(self.settings.election_timeout * 3 / 2, elected)
+                timeout(self.settings.election_timeout * 3 / 2, leader_elected)
                     .await
                     .is_ok()
             };

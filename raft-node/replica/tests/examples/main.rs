@@ -71,20 +71,20 @@ fn the_queue_survives_kills() {
     let root = tempfile::tempdir().unwrap();
     let members = &URLS[..3];
     let start = |id| Process::start("the_queue_survives_kills", id, root.path(), members);
-    let [mut one, mut two, three] = [1, 2, 3].map(start);
+    let [mut member1, mut member2, member3] = [1, 2, 3].map(start);
     // A retried request may push twice, so the list read before the kills defines what must survive.
-    one.request_until_ok("push a");
-    drop(three);
-    two.request_until_ok("push b");
-    let jobs = one.request_until_ok("list");
+    member1.request_until_ok("push a");
+    drop(member3);
+    member2.request_until_ok("push b");
+    let jobs = member1.request_until_ok("list");
     assert!(
         jobs.starts_with("[\"a\"") && jobs.ends_with("\"b\"]"),
         "{jobs}"
     );
-    drop((one, two));
+    drop((member1, member2));
 
-    let [_two, mut three] = [2, 3].map(start);
-    let recovered = three.request_until_ok("list");
+    let [_member2, mut member3] = [2, 3].map(start);
+    let recovered = member3.request_until_ok("list");
     assert!(
         recovered.starts_with(jobs.trim_end_matches(']')),
         "{recovered}"
@@ -99,11 +99,11 @@ fn sqlite_survives_kills() {
     let root = tempfile::tempdir().unwrap();
     let members = &URLS[3..];
     let start = |id| Process::start("sqlite_survives_kills", id, root.path(), members);
-    let [mut one, two, three] = [1, 2, 3].map(start);
-    drop(three);
-    one.request_until_ok("create table if not exists jobs (name text primary key)");
+    let [mut member1, member2, member3] = [1, 2, 3].map(start);
+    drop(member3);
+    member1.request_until_ok("create table if not exists jobs (name text primary key)");
     assert_eq!(
-        one.request_until_ok("replace into jobs values ('a')"),
+        member1.request_until_ok("replace into jobs values ('a')"),
         "1 rows changed"
     );
     for invalid_sql in [
@@ -113,15 +113,15 @@ fn sqlite_survives_kills() {
         "drop it",
     ] {
         assert!(
-            one.request(invalid_sql).starts_with("error"),
+            member1.request(invalid_sql).starts_with("error"),
             "{invalid_sql}"
         );
     }
-    drop((one, two));
+    drop((member1, member2));
 
-    let [_two, mut three] = [2, 3].map(start);
+    let [_member2, mut member3] = [2, 3].map(start);
     assert_eq!(
-        three.request_until_ok("select name from jobs"),
+        member3.request_until_ok("select name from jobs"),
         "[[Text(\"a\")]]"
     );
 }

@@ -18,8 +18,8 @@ impl Codec for Empty {
 
     fn decode(_: &mut dyn Read) -> io::Result<Self> {
         // The first decode must succeed, because `propose` also decodes the command.
-        static WAS_READ: AtomicBool = AtomicBool::new(false);
-        match WAS_READ.swap(true, Relaxed) {
+        static WAS_DECODED: AtomicBool = AtomicBool::new(false);
+        match WAS_DECODED.swap(true, Relaxed) {
             false => Ok(Empty),
             true => Err(io::Error::other("the planted cause")),
         }

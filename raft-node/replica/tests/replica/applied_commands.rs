@@ -15,14 +15,17 @@ use crate::support::{apply_once, apply_range, cluster, retry_transient, until, w
 #[tokio::test]
 async fn a_subscription_continues_from_its_read_until_a_snapshot_or_shutdown() {
     let cluster = cluster(3).await;
-    let one = cluster.replica(1);
-    let two = cluster.replica(2);
+    let replica1 = cluster.replica(1);
+    let replica2 = cluster.replica(2);
     let subscriber = async {
-        apply_range(&one, 100..101).await;
+        apply_range(&replica1, 100..101).await;
         loop {
-            let (mut copy, mut commands) =
-                retry_transient(async || two.read(|list| (list.0.clone(), two.subscribe())).await)
-                    .await;
+            let (mut copy, mut commands) = retry_transient(async || {
+                replica2
+                    .read(|list| (list.0.clone(), replica2.subscribe()))
+                    .await
+            })
+            .await;
             let mut last_index = 0;
             while copy.len() < 16
                 && let Ok((index, number)) = commands.next().await
@@ -35,23 +38,23 @@ async fn a_subscription_continues_from_its_read_until_a_snapshot_or_shutdown() {
             }
         }
     };
-    let (mut copy, ()) = tokio::join!(with_timeout(subscriber), apply_range(&one, 0..15));
+    let (mut copy, ()) = tokio::join!(with_timeout(subscriber), apply_range(&replica1, 0..15));
     copy.retain(|number| *number != 100);
     assert_eq!(copy, Vec::from_iter(0..15));
 
-    let mut commands = two.subscribe();
+    let mut commands = replica2.subscribe();
     cluster.cut(2);
-    apply_range(&one, 0..60).await;
+    apply_range(&replica1, 0..60).await;
     for id in [1, 3] {
         cluster.replica(id).snapshot().await.unwrap();
     }
     cluster.heal();
     assert_eq!(with_timeout(commands.next()).await, Err(Gap::Snapshot));
     assert_eq!(commands.next().await, Err(Gap::Snapshot));
-    let mut commands = two.subscribe();
+    let mut commands = replica2.subscribe();
     cluster.stop().await;
     while with_timeout(commands.next()).await.is_ok() {}
-    assert_eq!(two.subscribe().next().await, Err(Gap::Ended));
+    assert_eq!(replica2.subscribe().next().await, Err(Gap::Ended));
 }
 
 /// A state that adds each command's length, plus `skew`, to a sum.
@@ -118,24 +121,24 @@ async fn the_diverged_member_is_identified() {
         builder.compare_states_every(Duration::from_millis(200))
     })
     .await;
-    let one = cluster.replica(1);
-    let three = cluster.replica(3);
+    let replica1 = cluster.replica(1);
+    let replica3 = cluster.replica(3);
     cluster.compare_states().await.unwrap();
     retry_transient(async || cluster.leader().await.transfer_leadership(3).await).await;
-    apply_once(&one, Raw(vec![0])).await;
+    apply_once(&replica1, Raw(vec![0])).await;
     let is_diverged = |health: &Health| health.fault() == Some(Fault::Diverged);
-    with_timeout(three.health().wait_for(is_diverged))
+    with_timeout(replica3.health().wait_for(is_diverged))
         .await
         .unwrap();
     until(|| {
-        one.metrics().contains("\nreplica_states_differ 1\n")
-            && !is_diverged(&one.health().borrow())
+        replica1.metrics().contains("\nreplica_states_differ 1\n")
+            && !is_diverged(&replica1.health().borrow())
     })
     .await;
-    until(|| !three.leadership().borrow().is_self).await;
+    until(|| !replica3.leadership().borrow().is_self).await;
     // Either member may be the last one with the correct state, and so may an existing backup file.
     let dir = tempfile::tempdir().unwrap();
-    for (replica, name) in [(&one, "1"), (&three, "3")] {
+    for (replica, name) in [(&replica1, "1"), (&replica3, "3")] {
         retry_transient(async || replica.backup(dir.path().join(name)).await).await;
         let error = replica.backup(dir.path().join(name)).await.unwrap_err();
         assert!(error.to_string().contains("choose a new file"), "{error}");
@@ -157,19 +160,19 @@ async fn a_diverged_state_is_saved_and_protects_backups_across_a_restart() {
             .compare_states_every(Duration::from_millis(200))
             .start(Sum { sum: 0, skew: id })
     };
-    let (one, two) = tokio::join!(start(1), start(2));
-    let one = one.unwrap();
-    let two = two.unwrap();
+    let (replica1, replica2) = tokio::join!(start(1), start(2));
+    let replica1 = replica1.unwrap();
+    let replica2 = replica2.unwrap();
     let file = root.path().join("nightly");
-    retry_transient(async || two.backup(&file).await).await;
-    apply_once(&one, Raw(vec![0])).await;
+    retry_transient(async || replica2.backup(&file).await).await;
+    apply_once(&replica1, Raw(vec![0])).await;
     let diverged_backup = |id: u64| root.path().join(format!("{id}/diverged.backup"));
     until(|| diverged_backup(1).exists() && diverged_backup(2).exists()).await;
     // A later divergence is saved too.
     std::fs::remove_file(diverged_backup(1)).unwrap();
     until(|| diverged_backup(1).exists()).await;
-    two.stop().await.unwrap();
-    one.stop().await.unwrap();
+    replica2.stop().await.unwrap();
+    replica1.stop().await.unwrap();
     let error = start(2).await.unwrap().backup(&file).await.unwrap_err();
     assert!(error.to_string().contains("diverged.backup"), "{error}");
 
@@ -200,20 +203,20 @@ async fn a_hash_tie_does_not_prevent_a_member_from_catching_up() {
     .await;
     cluster.compare_states().await.unwrap();
     cluster.power_loss(3).await;
-    let one = cluster.replica(1);
-    let two = cluster.replica(2);
+    let replica1 = cluster.replica(1);
+    let replica2 = cluster.replica(2);
     for _ in 0..30 {
-        apply_once(&one, Raw(vec![0])).await;
+        apply_once(&replica1, Raw(vec![0])).await;
     }
-    for replica in [&one, &two] {
+    for replica in [&replica1, &replica2] {
         let is_diverged = |health: &Health| health.fault() == Some(Fault::Diverged);
         with_timeout(replica.health().wait_for(is_diverged))
             .await
             .unwrap();
     }
-    let three = cluster.restart(3).await;
-    assert!(retry_transient(async || three.read(|state| state.sum).await).await >= 30);
-    until(|| three.metrics().contains("\nreplica_states_differ 1\n")).await;
+    let replica3 = cluster.restart(3).await;
+    assert!(retry_transient(async || replica3.read(|state| state.sum).await).await >= 30);
+    until(|| replica3.metrics().contains("\nreplica_states_differ 1\n")).await;
 }
 
 /// What a database has made durable.

@@ -37,11 +37,11 @@ async fn the_initial_state_survives_a_restart_and_reaches_a_new_member() {
         .stop()
         .await
         .unwrap();
-    let one = start(initial_member()).await;
-    retry_transient(async || one.add_learner(2, &members[1].1).await).await;
-    let two = start(joining_member(root.path(), &members)).await;
+    let replica1 = start(initial_member()).await;
+    retry_transient(async || replica1.add_learner(2, &members[1].1).await).await;
+    let replica2 = start(joining_member(root.path(), &members)).await;
     assert_eq!(
-        (read_list(&one).await, read_list(&two).await),
+        (read_list(&replica1).await, read_list(&replica2).await),
         (vec![7], vec![7])
     );
 }
@@ -51,12 +51,12 @@ async fn an_initial_member_with_a_different_state_is_rejected() {
     let root = tempfile::tempdir().unwrap();
     let members = urls("http", 3);
     let initial_member = |id| builder(id, root.path()).bootstrap(members.clone());
-    let one = initial_member(1).start(List(vec![7])).await.unwrap();
-    let two = initial_member(2).start(List(vec![7])).await.unwrap();
-    assert_eq!(read_list(&one).await, read_list(&two).await);
-    // If the others are slow to respond, it starts and then shuts down.
+    let replica1 = initial_member(1).start(List(vec![7])).await.unwrap();
+    let replica2 = initial_member(2).start(List(vec![7])).await.unwrap();
+    assert_eq!(read_list(&replica1).await, read_list(&replica2).await);
+    // If the other members are slow to respond, member 3 starts and then shuts down.
     let cause = match initial_member(3).start(List::default()).await {
-        Ok(three) => with_timeout(three.wait_for_shutdown()).await.to_string(),
+        Ok(replica3) => with_timeout(replica3.wait_for_shutdown()).await.to_string(),
         Err(error) => error.to_string(),
     };
     assert!(cause.contains("initial state"), "{cause}");
@@ -136,20 +136,20 @@ async fn a_cluster_restored_from_a_backup_retains_its_tokens() {
             .bootstrap(members.clone())
             .restore_from(&file)
     };
-    let intact = fs::read(&file).unwrap();
-    fs::write(&file, &intact[..intact.len() - 1]).unwrap();
+    let intact_bytes = fs::read(&file).unwrap();
+    fs::write(&file, &intact_bytes[..intact_bytes.len() - 1]).unwrap();
     assert!(start_error(new_member(1)).await.contains("checksum"));
     assert!(!root.join("new").exists());
-    fs::write(&file, intact).unwrap();
+    fs::write(&file, intact_bytes).unwrap();
 
-    let one = start(new_member(1)).await;
-    let two = start(new_member(2)).await;
+    let replica1 = start(new_member(1)).await;
+    let replica2 = start(new_member(2)).await;
     assert_eq!(
-        retry_transient(async || one.propose_once(token, 7).await).await,
+        retry_transient(async || replica1.propose_once(token, 7).await).await,
         0
     );
-    apply_range(&one, 9..10).await;
-    two.stop().await.unwrap();
+    apply_range(&replica1, 9..10).await;
+    replica2.stop().await.unwrap();
     fs::remove_file(&file).unwrap();
     assert_eq!(read_list(&start(new_member(2)).await).await, [7, 9]);
 }
@@ -184,11 +184,11 @@ async fn the_survivor_with_the_newest_log_recovers_and_old_members_are_rejected(
             .contains("member 2 has a newer log")
     );
 
-    let one = start(old_member(1)).await;
+    let replica1 = start(old_member(1)).await;
     replicas[1].stop().await.unwrap();
-    let two = start(new_member(2)).await;
-    assert_eq!(read_list(&two).await, Vec::from_iter(0..30));
-    let reason = with_timeout(one.wait_for_shutdown()).await;
+    let replica2 = start(new_member(2)).await;
+    assert_eq!(read_list(&replica2).await, Vec::from_iter(0..30));
+    let reason = with_timeout(replica1.wait_for_shutdown()).await;
     assert!(
         matches!(&reason, ShutdownReason::Failed(cause) if cause.contains("recovered")),
         "{reason}"
@@ -199,15 +199,18 @@ async fn the_survivor_with_the_newest_log_recovers_and_old_members_are_rejected(
         "{restart_result:?}"
     );
 
-    retry_transient(async || two.add_learner(3, &members[2].1).await).await;
-    let three = builder(3, &root.path().join("new"))
+    retry_transient(async || replica2.add_learner(3, &members[2].1).await).await;
+    let replica3 = builder(3, &root.path().join("new"))
         .listen(&members[2].1)
         .join(&members[1].1);
-    assert_eq!(read_list(&start(three).await).await, Vec::from_iter(0..30));
+    assert_eq!(
+        read_list(&start(replica3).await).await,
+        Vec::from_iter(0..30)
+    );
 
     // The rejections persist while the new cluster is down, and the old state is not revived.
-    two.stop().await.unwrap();
-    one.stop().await.unwrap_err();
+    replica2.stop().await.unwrap();
+    replica1.stop().await.unwrap_err();
     fs::remove_dir_all(root.path().join("new/2")).unwrap();
     for builder in [old_member(1), old_member(2), old_member(3), new_member(2)] {
         assert!(start_error(builder).await.contains("will not start"));

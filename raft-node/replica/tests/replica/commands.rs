@@ -43,7 +43,7 @@ async fn acknowledged_commands_survive_power_losses_and_apply_once() {
             clients
                 .spawn(async move { (number, token, replica.propose_once(token, number).await) });
         }
-        let first = clients.join_next().await.unwrap().unwrap();
+        let first_completed = clients.join_next().await.unwrap().unwrap();
         for id in 1..=3 {
             cluster.power_loss(id).await;
         }
@@ -52,7 +52,7 @@ async fn acknowledged_commands_survive_power_losses_and_apply_once() {
             cluster.restart(id).await;
         }
         let replica = cluster.replica(1);
-        for (number, token, first_result) in results.into_iter().chain([first]) {
+        for (number, token, first_result) in results.into_iter().chain([first_completed]) {
             let position =
                 retry_transient(async || replica.propose_once(token, number).await).await;
             assert!(first_result.is_err() || first_result == Ok(position));
@@ -100,17 +100,17 @@ async fn errors_on_an_isolated_member_report_whether_the_command_may_apply() {
     let leader = cluster.leader().await;
     apply_once(&leader, 0).await;
     cluster.cut(leader.id());
-    let first = leader.propose(1).await.unwrap_err();
+    let first_error = leader.propose(1).await.unwrap_err();
     assert_eq!(
-        first.may_still_apply(),
-        *first.kind() != ErrorKind::NoLeader,
-        "{first}"
+        first_error.may_still_apply(),
+        *first_error.kind() != ErrorKind::NoLeader,
+        "{first_error}"
     );
 
     until(|| leader.status().leader.is_none()).await;
-    let second = leader.propose(2).await.unwrap_err();
+    let second_error = leader.propose(2).await.unwrap_err();
     assert_eq!(
-        (second.kind(), second.may_still_apply()),
+        (second_error.kind(), second_error.may_still_apply()),
         (&ErrorKind::NoLeader, false)
     );
     apply_once(&cluster.leader().await, 3).await;
@@ -125,13 +125,17 @@ async fn errors_on_an_isolated_member_report_whether_the_command_may_apply() {
     // A connection that is being served when the partition starts may still deliver the first command.
     let has_first = applied == [0, 3, 1] || applied == [0, 1, 3];
     assert!(
-        applied == [0, 3] || first.may_still_apply() && has_first,
+        applied == [0, 3] || first_error.may_still_apply() && has_first,
         "{applied:?}"
     );
     cluster.stop().await;
-    let last = leader.propose(4).await.unwrap_err();
+    let error_after_stop = leader.propose(4).await.unwrap_err();
     assert_eq!(
-        (last.kind(), last.may_still_apply(), last.is_transient()),
+        (
+            error_after_stop.kind(),
+            error_after_stop.may_still_apply(),
+            error_after_stop.is_transient()
+        ),
         (&ErrorKind::Ended(ShutdownReason::Stopped), false, false)
     );
 }

@@ -57,11 +57,14 @@ async fn a_corrupt_or_foreign_directory_is_rejected_and_left_unchanged() {
     let replica = start(member()).await;
     apply_range(&replica, 0..30).await;
     until(|| replica.status().snapshot_index > 20).await;
-    let second = builder(1, root.path()).listen(&members[1].1);
-    assert!(matches!(start_error(second).await, StartError::InUse(_)));
+    let duplicate_member = builder(1, root.path()).listen(&members[1].1);
+    assert!(matches!(
+        start_error(duplicate_member).await,
+        StartError::InUse(_)
+    ));
     replica.stop().await.unwrap();
 
-    let intact = read_files(&dir);
+    let intact_files = read_files(&dir);
     let other_member = Replica::builder(2, &dir).bootstrap(members.clone());
     assert!(matches!(
         start_error(other_member).await,
@@ -69,7 +72,7 @@ async fn a_corrupt_or_foreign_directory_is_rejected_and_left_unchanged() {
     ));
     let paths_with_suffix = |suffix: &str| {
         Vec::from_iter(
-            intact
+            intact_files
                 .keys()
                 .filter(|path| path.to_str().unwrap().ends_with(suffix)),
         )
@@ -97,7 +100,7 @@ async fn a_corrupt_or_foreign_directory_is_rejected_and_left_unchanged() {
         assert!(read_files(&dir) == before, "{error}");
         paths
             .iter()
-            .for_each(|path| fs::write(path, &intact[*path]).unwrap());
+            .for_each(|path| fs::write(path, &intact_files[*path]).unwrap());
     }
     assert_eq!(
         read_list(&start(member()).await).await,
@@ -148,7 +151,7 @@ async fn a_directory_from_a_failed_start_survives_a_power_loss() {
         let replica = start(builder_on(&disk)).await;
         apply_range(&replica, 0..1).await;
         let disk = disk.crash();
-        // Its last write may fail after the power loss.
+        // The replica's last write may fail after the power loss.
         let _ = replica.stop().await;
         assert_eq!(read_list(&start(builder_on(&disk)).await).await, [0]);
     }
@@ -161,29 +164,29 @@ async fn a_wiped_member_is_rejected_whether_it_joins_or_bootstraps() {
     let root = root.path();
     let url = |id: usize| members[id - 1].1.clone();
     let initial_member = || builder(1, root).bootstrap(members[..1].to_vec());
-    let one = start(initial_member()).await;
-    retry_transient(async || one.add_learner(2, url(2)).await).await;
-    retry_transient(async || one.add_learner(3, url(3)).await).await;
+    let replica1 = start(initial_member()).await;
+    retry_transient(async || replica1.add_learner(2, url(2)).await).await;
+    retry_transient(async || replica1.add_learner(3, url(3)).await).await;
     let joiner = |id: usize| builder(id as u64, root).listen(url(id)).join(url(1));
-    let two = start(joiner(2)).await;
-    let three = start(joiner(3)).await;
-    until(|| one.members().iter().all(|member| member.has_started)).await;
+    let replica2 = start(joiner(2)).await;
+    let replica3 = start(joiner(3)).await;
+    until(|| replica1.members().iter().all(|member| member.has_started)).await;
 
-    three.stop().await.unwrap();
+    replica3.stop().await.unwrap();
     fs::remove_dir_all(root.join("3")).unwrap();
     assert!(matches!(
         start_error(joiner(3)).await,
         StartError::LostData(_)
     ));
     assert!(!root.join("3").exists());
-    retry_transient(async || one.remove(3).await).await;
+    retry_transient(async || replica1.remove(3).await).await;
     assert!(matches!(start_error(joiner(3)).await, StartError::Removed));
 
-    // Its bootstrap list names no other member, but member 2 connects to it.
-    one.stop().await.unwrap();
+    // Member 1's bootstrap list names no other member, but member 2 connects to it.
+    replica1.stop().await.unwrap();
     fs::remove_dir_all(root.join("1")).unwrap();
     assert_lost_data(initial_member).await;
-    two.stop().await.unwrap();
+    replica2.stop().await.unwrap();
     assert!(matches!(
         start_error(initial_member()).await,
         StartError::LostData(_)
@@ -242,7 +245,7 @@ async fn a_wiped_initial_member_is_rejected_and_a_removed_one_is_notified() {
     let root = tempfile::tempdir().unwrap();
     let members = urls("http", 3);
     let member = |id| builder(id, root.path()).bootstrap(members.clone());
-    // The election timeout determines how long it waits for the other members' responses.
+    // The election timeout determines how long a starting member waits for the other members' responses.
     let with_long_timeout = |id| member(id).election_timeout(Duration::from_secs(30));
     let replicas = [
         start(member(1)).await,
@@ -333,12 +336,14 @@ async fn a_member_of_an_earlier_cluster_is_rejected() {
             "{error}"
         );
         if name.is_empty() {
-            // These settings name no other member, so it queries the members in its log after it has started.
+            // These settings name no other member, so member 3 queries the members in its log after it has started.
             let without_peers = builder(3, root.path())
                 .listen(&members[2].1)
                 .election_timeout(Duration::from_secs(30));
             let reason = match without_peers.start(List::default()).await {
-                Ok(old) => with_timeout(old.wait_for_shutdown()).await.to_string(),
+                Ok(old_member) => with_timeout(old_member.wait_for_shutdown())
+                    .await
+                    .to_string(),
                 Err(error) => error.to_string(),
             };
             assert!(reason.contains(expected_message), "{reason}");
@@ -360,19 +365,19 @@ async fn a_wiped_member_that_starts_first_does_not_vote() {
 
     // The log written by this start must not count as existing data at the next start.
     stop(&[start(member(2)).await]).await;
-    let two = start(member(2)).await;
-    let three = start(member(3)).await;
-    let reason = with_timeout(two.wait_for_shutdown()).await;
+    let replica2 = start(member(2)).await;
+    let replica3 = start(member(3)).await;
+    let reason = with_timeout(replica2.wait_for_shutdown()).await;
     assert!(reason.to_string().contains("lost data"), "{reason}");
-    assert_eq!(two.status().term, 1);
-    assert!(two.stop().await.is_err());
+    assert_eq!(replica2.status().term, 1);
+    assert!(replica2.stop().await.is_err());
     assert!(matches!(
         start_error(member(2)).await,
         StartError::LostData(_)
     ));
 
-    let _one = start(member(1)).await;
-    assert_eq!(read_list(&three).await, [0]);
+    let _replica1 = start(member(1)).await;
+    assert_eq!(read_list(&replica3).await, [0]);
 }
 
 #[tokio::test]

@@ -33,38 +33,38 @@ async fn rejection(request: impl AsyncFn() -> Result<(), Error>) -> Rejection {
 #[tokio::test]
 async fn a_cluster_grows_from_one_member_and_shrinks_to_a_different_one() {
     let mut cluster = cluster(1).await;
-    let one = cluster.replica(1);
-    apply_range(&one, 0..30).await;
-    let two = cluster.add_learner().await;
-    let three = cluster.add_learner().await;
-    apply_once(&two, 30).await;
-    assert_eq!(roles(&two), [(1, false), (2, true), (3, true)]);
+    let replica1 = cluster.replica(1);
+    apply_range(&replica1, 0..30).await;
+    let replica2 = cluster.add_learner().await;
+    let replica3 = cluster.add_learner().await;
+    apply_once(&replica2, 30).await;
+    assert_eq!(roles(&replica2), [(1, false), (2, true), (3, true)]);
     for id in [2, 3, 3] {
-        retry_transient(async || two.promote(id).await).await;
+        retry_transient(async || replica2.promote(id).await).await;
     }
-    assert_eq!(roles(&two), [(1, false), (2, false), (3, false)]);
+    assert_eq!(roles(&replica2), [(1, false), (2, false), (3, false)]);
 
-    retry_transient(async || one.remove(1).await).await;
+    retry_transient(async || replica1.remove(1).await).await;
     assert_eq!(
-        with_timeout(one.wait_for_shutdown()).await,
+        with_timeout(replica1.wait_for_shutdown()).await,
         ShutdownReason::Removed
     );
-    retry_transient(async || two.remove(2).await).await;
+    retry_transient(async || replica2.remove(2).await).await;
     assert_eq!(
-        with_timeout(two.wait_for_shutdown()).await,
+        with_timeout(replica2.wait_for_shutdown()).await,
         ShutdownReason::Removed
     );
     assert_eq!(
-        *two.propose(0).await.unwrap_err().kind(),
+        *replica2.propose(0).await.unwrap_err().kind(),
         ErrorKind::Ended(ShutdownReason::Removed)
     );
 
     cluster.power_loss(3).await;
-    assert!(three.read_local(|_| ()).await.is_err());
-    let three = cluster.restart(3).await;
-    apply_once(&three, 31).await;
+    assert!(replica3.read_local(|_| ()).await.is_err());
+    let replica3 = cluster.restart(3).await;
+    apply_once(&replica3, 31).await;
     assert_eq!(
-        (roles(&three), read_list(&three).await),
+        (roles(&replica3), read_list(&replica3).await),
         (vec![(3, false)], Vec::from_iter(0..32))
     );
     cluster.stop().await;
@@ -88,11 +88,11 @@ async fn impossible_or_unsafe_membership_changes_are_rejected() {
     let short_timeout =
         |builder: raft_node_replica::Builder<List>| builder.timeout(Duration::from_millis(500));
     let cluster = Cluster::start_with(3, |_| List::default(), short_timeout).await;
-    let one = cluster.replica(1);
+    let replica1 = cluster.replica(1);
     let url = "http://10.0.0.4:2380";
     for id in [0, 2] {
         assert_eq!(
-            rejection(async || one.add_learner(id, url).await).await,
+            rejection(async || replica1.add_learner(id, url).await).await,
             Rejection::IdTaken(MemberId(id))
         );
     }
@@ -103,40 +103,40 @@ async fn impossible_or_unsafe_membership_changes_are_rejected() {
         "http://10.0.0.2:2380",
     ] {
         assert!(matches!(
-            rejection(async || one.add_learner(4, url).await).await,
+            rejection(async || replica1.add_learner(4, url).await).await,
             Rejection::Url(_)
         ));
     }
     assert_eq!(
-        rejection(async || one.promote(4).await).await,
+        rejection(async || replica1.promote(4).await).await,
         Rejection::Unknown(MemberId(4))
     );
     assert_eq!(
-        rejection(async || one.remove(4).await).await,
+        rejection(async || replica1.remove(4).await).await,
         Rejection::Unknown(MemberId(4))
     );
 
-    retry_transient(async || one.add_learner(4, url).await).await;
+    retry_transient(async || replica1.add_learner(4, url).await).await;
     assert_eq!(
-        rejection(async || one.promote(4).await).await,
+        rejection(async || replica1.promote(4).await).await,
         Rejection::LearnerBehind(MemberId(4))
     );
-    retry_transient(async || one.remove(4).await).await;
+    retry_transient(async || replica1.remove(4).await).await;
     assert_eq!(
-        rejection(async || one.add_learner(4, url).await).await,
+        rejection(async || replica1.add_learner(4, url).await).await,
         Rejection::IdTaken(MemberId(4))
     );
 
     cluster.cut(3);
     assert_eq!(
-        rejection(async || one.remove(2).await).await,
+        rejection(async || replica1.remove(2).await).await,
         Rejection::NoMajority(vec![MemberId(3)])
     );
     for id in [3, 2] {
-        retry_transient(async || one.remove(id).await).await;
+        retry_transient(async || replica1.remove(id).await).await;
     }
     assert_eq!(
-        rejection(async || one.remove(1).await).await,
+        rejection(async || replica1.remove(1).await).await,
         Rejection::LastVoter
     );
     cluster.stop().await;

@@ -34,29 +34,36 @@ async fn an_existing_database_grows_into_a_cluster_and_is_backed_up_recovered_an
         });
         rows.await.unwrap().remove(0).remove(0)
     };
-    let mut existing = database("own");
+    let mut existing_database = database("own");
     for statement in ["create table jobs (number)", "insert into jobs values (1)"] {
-        existing.0.apply(statement.into()).unwrap().unwrap();
+        existing_database
+            .0
+            .apply(statement.into())
+            .unwrap()
+            .unwrap();
     }
-    let one = initial_member("first").start(existing).await.unwrap();
-    retry_transient(async || one.add_learner(2, &members[1].1).await).await;
-    let two = joining_member(root.path(), &members);
-    let two = two.start(database("other")).await.unwrap();
-    assert_eq!(sum(&two).await, Value::Integer(1));
-    retry_transient(async || two.backup(path("backup")).await).await;
-    apply_once(&one, "insert into jobs values (2)".into())
+    let replica1 = initial_member("first")
+        .start(existing_database)
         .await
         .unwrap();
-    two.stop().await.unwrap();
-    one.stop().await.unwrap();
+    retry_transient(async || replica1.add_learner(2, &members[1].1).await).await;
+    let replica2 = joining_member(root.path(), &members);
+    let replica2 = replica2.start(database("other")).await.unwrap();
+    assert_eq!(sum(&replica2).await, Value::Integer(1));
+    retry_transient(async || replica2.backup(path("backup")).await).await;
+    apply_once(&replica1, "insert into jobs values (2)".into())
+        .await
+        .unwrap();
+    replica2.stop().await.unwrap();
+    replica1.stop().await.unwrap();
 
-    let over_newer_data = initial_member("second")
+    let restore_result = initial_member("second")
         .restore_from(path("backup"))
         .start(database("own"))
         .await;
     assert!(
-        matches!(over_newer_data, Err(StartError::Mismatch(_))),
-        "{over_newer_data:?}"
+        matches!(restore_result, Err(StartError::Mismatch(_))),
+        "{restore_result:?}"
     );
     let restored = || initial_member("second").restore_from(path("backup"));
     let recovered = || initial_member("third").recover_from(path("first/1"));
@@ -86,13 +93,13 @@ async fn an_existing_database_grows_into_a_cluster_and_is_backed_up_recovered_an
     }
     replica.stop().await.unwrap();
     fs::remove_dir_all(path("fifth")).unwrap();
-    let without_log = initial_member("fifth")
+    let start_result = initial_member("fifth")
         .adopt_state()
         .start(database("killed"))
         .await;
     assert!(
-        matches!(without_log, Err(StartError::Damaged(_))),
-        "{without_log:?}"
+        matches!(start_result, Err(StartError::Damaged(_))),
+        "{start_result:?}"
     );
 }
 
@@ -102,34 +109,35 @@ async fn a_database_is_sent_to_a_new_member_and_must_match_its_log() {
     let members = urls("http", 2);
     let database_dir = |id: u64| root.path().join(format!("database-{id}"));
     let database = |id| OnDisk(Database::open(&database_dir(id)).unwrap());
-    let first = || builder(1, root.path()).bootstrap(members[..1].to_vec());
-    let second = || joining_member(root.path(), &members);
-    let one = first().start(database(1)).await.unwrap();
-    apply_once(&one, "create table jobs (number)".into())
+    let first_builder = || builder(1, root.path()).bootstrap(members[..1].to_vec());
+    let second_builder = || joining_member(root.path(), &members);
+    let replica1 = first_builder().start(database(1)).await.unwrap();
+    apply_once(&replica1, "create table jobs (number)".into())
         .await
         .unwrap();
     for number in 1..=30 {
         assert_eq!(
-            apply_once(&one, format!("insert into jobs values ({number})")).await,
+            apply_once(&replica1, format!("insert into jobs values ({number})")).await,
             Ok(1)
         );
     }
-    until(|| one.status().snapshot_index > 20).await;
-    retry_transient(async || one.add_learner(2, &members[1].1).await).await;
+    until(|| replica1.status().snapshot_index > 20).await;
+    retry_transient(async || replica1.add_learner(2, &members[1].1).await).await;
     for _start in 0..2 {
-        let two = second().start(database(2)).await.unwrap();
+        let replica2 = second_builder().start(database(2)).await.unwrap();
         let sum = retry_transient(async || {
-            two.read(|database| database.select("select sum(number) from jobs"))
+            replica2
+                .read(|database| database.select("select sum(number) from jobs"))
                 .await
         });
         assert_eq!(sum.await.unwrap(), [[Value::Integer(465)]]);
-        two.stop().await.unwrap();
+        replica2.stop().await.unwrap();
     }
-    one.stop().await.unwrap();
+    replica1.stop().await.unwrap();
 
     fs::remove_dir_all(database_dir(1)).unwrap();
     fs::remove_dir_all(root.path().join("2")).unwrap();
-    for (builder, id) in [(first(), 1), (second(), 2)] {
+    for (builder, id) in [(first_builder(), 1), (second_builder(), 2)] {
         let error = builder.start(database(id)).await.unwrap_err();
         assert!(matches!(error, StartError::Damaged(_)), "{error}");
     }

@@ -75,14 +75,17 @@ impl<C: Codec> Replicated for Count<C> {
 async fn an_old_member_shuts_down_on_an_unknown_command_field() {
     let root = tempfile::tempdir().unwrap();
     let members = urls("http", 2);
-    let new = builder(1, root.path()).bootstrap(members[..1].to_vec());
-    let new = new.start(count::<NewCommand>(0)).await.unwrap();
-    retry_transient(async || new.add_learner(2, &members[1].1).await).await;
-    let second = || joining_member(root.path(), &members);
-    let old = second().start(count::<OldCommand>(0)).await.unwrap();
-    apply_once(&old, OldCommand { amount: 1 }).await;
+    let new_member = builder(1, root.path()).bootstrap(members[..1].to_vec());
+    let new_member = new_member.start(count::<NewCommand>(0)).await.unwrap();
+    retry_transient(async || new_member.add_learner(2, &members[1].1).await).await;
+    let second_builder = || joining_member(root.path(), &members);
+    let old_member = second_builder()
+        .start(count::<OldCommand>(0))
+        .await
+        .unwrap();
+    apply_once(&old_member, OldCommand { amount: 1 }).await;
     apply_once(
-        &new,
+        &new_member,
         NewCommand {
             amount: 1,
             fee: None,
@@ -90,28 +93,28 @@ async fn an_old_member_shuts_down_on_an_unknown_command_field() {
     )
     .await;
     assert_eq!(
-        retry_transient(async || old.read(|count| count.0).await).await,
+        retry_transient(async || old_member.read(|count| count.0).await).await,
         2
     );
     apply_once(
-        &new,
+        &new_member,
         NewCommand {
             amount: 1,
             fee: Some(1),
         },
     )
     .await;
-    let reason = with_timeout(old.wait_for_shutdown()).await;
+    let reason = with_timeout(old_member.wait_for_shutdown()).await;
     assert!(reason.to_string().contains("\"fee\""), "{reason}");
-    old.stop().await.unwrap_err();
+    old_member.stop().await.unwrap_err();
 
-    let old = second()
+    let old_member = second_builder()
         .dropped_fields(["fee"])
         .start(count(0))
         .await
         .unwrap();
     assert_eq!(
-        retry_transient(async || old.read(|count| count.0).await).await,
+        retry_transient(async || old_member.read(|count| count.0).await).await,
         3
     );
 }
@@ -123,16 +126,19 @@ async fn error_debug_output_has_decimal_ids_and_advice() {
     assert_eq!(format!("{error:?}"), "the cluster has no member 16");
     let root = tempfile::tempdir().unwrap();
     let url = urls("http", 1).remove(0).1;
-    let first = builder(16, root.path()).bootstrap([(16, &url)]);
-    first
+    let first_builder = builder(16, root.path()).bootstrap([(16, &url)]);
+    first_builder
         .start(List::default())
         .await
         .unwrap()
         .stop()
         .await
         .unwrap();
-    let other = Replica::builder(17, root.path().join("16")).listen(url);
-    let text = format!("{:?}", other.start(List::default()).await.unwrap_err());
+    let wrong_id_builder = Replica::builder(17, root.path().join("16")).listen(url);
+    let text = format!(
+        "{:?}",
+        wrong_id_builder.start(List::default()).await.unwrap_err()
+    );
     assert!(text.contains("member 16, not to member 17; give"), "{text}");
 }
 
@@ -140,25 +146,25 @@ async fn error_debug_output_has_decimal_ids_and_advice() {
 async fn a_restart_succeeds_when_another_cluster_has_taken_the_join_address() {
     let root = tempfile::tempdir().unwrap();
     let members = urls("http", 2);
-    let first = |name| {
+    let first_builder = |name| {
         builder(1, &root.path().join(name))
             .cluster_name(name)
             .bootstrap(members[..1].to_vec())
     };
-    let second = || joining_member(root.path(), &members);
-    let one = first("own").start(List::default()).await.unwrap();
-    retry_transient(async || one.add_learner(2, &members[1].1).await).await;
-    let two = second().start(List::default()).await.unwrap();
-    apply_range(&one, 0..1).await;
-    retry_transient(async || one.promote(2).await).await;
-    retry_transient(async || one.remove(1).await).await;
-    one.stop().await.unwrap();
-    until(|| two.members().len() == 1).await;
-    two.stop().await.unwrap();
+    let second_builder = || joining_member(root.path(), &members);
+    let replica1 = first_builder("own").start(List::default()).await.unwrap();
+    retry_transient(async || replica1.add_learner(2, &members[1].1).await).await;
+    let replica2 = second_builder().start(List::default()).await.unwrap();
+    apply_range(&replica1, 0..1).await;
+    retry_transient(async || replica1.promote(2).await).await;
+    retry_transient(async || replica1.remove(1).await).await;
+    replica1.stop().await.unwrap();
+    until(|| replica2.members().len() == 1).await;
+    replica2.stop().await.unwrap();
 
-    let _other_cluster = first("other").start(List::default()).await.unwrap();
+    let _other_cluster = first_builder("other").start(List::default()).await.unwrap();
     assert_eq!(
-        read_list(&second().start(List::default()).await.unwrap()).await,
+        read_list(&second_builder().start(List::default()).await.unwrap()).await,
         [0]
     );
 }

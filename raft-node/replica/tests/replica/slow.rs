@@ -115,9 +115,9 @@ async fn readers_that_wait_for_a_command_do_not_block_their_thread() {
     let command = tokio::spawn(async move { proposer.propose(true).await });
     until(|| gate.is_reached.load(SeqCst)).await;
 
-    let mut first = pin!(replica.read_local(|_| ()));
+    let mut first_read = pin!(replica.read_local(|_| ()));
     let started = Instant::now();
-    assert_eq!(first.as_mut().now_or_never(), None);
+    assert_eq!(first_read.as_mut().now_or_never(), None);
     // Blocking for even a millisecond per read would exceed the timeout.
     for _ in 0..TIMEOUT.as_millis() {
         assert_eq!(replica.read_local(|_| ()).now_or_never(), None);
@@ -125,7 +125,7 @@ async fn readers_that_wait_for_a_command_do_not_block_their_thread() {
     assert!(started.elapsed() < TIMEOUT);
 
     gate.is_open.store(true, SeqCst);
-    assert_eq!(with_timeout(first).await, Ok(()));
+    assert_eq!(with_timeout(first_read).await, Ok(()));
     assert_eq!(command.await.unwrap(), Ok(()));
     cluster.stop().await;
 }

@@ -68,14 +68,14 @@ impl Replicated for Blocks {
 #[tokio::test]
 async fn a_snapshot_of_many_chunks_replaces_the_state_without_a_second_copy() {
     let mut cluster = Cluster::start(1, |_| Blocks::new(0)).await;
-    let one = cluster.replica(1);
+    let replica1 = cluster.replica(1);
     for added_blocks in [3].into_iter().chain([0; 25]) {
-        apply_once(&one, added_blocks).await;
+        apply_once(&replica1, added_blocks).await;
     }
-    until(|| one.status().snapshot_index > 20).await;
-    let two = cluster.add_learner().await;
+    until(|| replica1.status().snapshot_index > 20).await;
+    let replica2 = cluster.add_learner().await;
     assert_eq!(
-        retry_transient(async || two.read(|blocks| blocks.0).await).await,
+        retry_transient(async || replica2.read(|blocks| blocks.0).await).await,
         3
     );
     cluster.power_loss(2).await;
@@ -92,15 +92,15 @@ async fn a_snapshot_of_many_chunks_replaces_the_state_without_a_second_copy() {
 async fn a_leader_whose_snapshot_is_corrupt_sends_a_new_one() {
     let disk = FaultDisk::new(1);
     let members = urls("http", 2);
-    let first = builder(1, "/".as_ref()).bootstrap(members[..1].to_vec());
-    let one = first
+    let first_builder = builder(1, "/".as_ref()).bootstrap(members[..1].to_vec());
+    let replica1 = first_builder
         .disk(disk.clone())
         .start(List::default())
         .await
         .unwrap();
-    retry_transient(async || one.add_learner(2, &members[1].1).await).await;
-    apply_range(&one, 0..25).await;
-    until(|| one.status().snapshot_index > 20).await;
+    retry_transient(async || replica1.add_learner(2, &members[1].1).await).await;
+    apply_range(&replica1, 0..25).await;
+    until(|| replica1.status().snapshot_index > 20).await;
     for name in disk.list("/1/snap".as_ref()).unwrap() {
         let path = std::path::Path::new("/1/snap").join(&name);
         if name.ends_with(".snap.db")
@@ -110,13 +110,13 @@ async fn a_leader_whose_snapshot_is_corrupt_sends_a_new_one() {
             disk.set_content(&path, &bytes).unwrap();
         }
     }
-    let second = joining_member("/".as_ref(), &members);
-    let two = second
+    let second_builder = joining_member("/".as_ref(), &members);
+    let replica2 = second_builder
         .disk(FaultDisk::new(2))
         .start(List::default())
         .await
         .unwrap();
-    assert_eq!(read_list(&two).await, Vec::from_iter(0..25));
+    assert_eq!(read_list(&replica2).await, Vec::from_iter(0..25));
 }
 
 /// While this is set, snapshots fail with `StorageFull`.
@@ -188,16 +188,16 @@ async fn a_snapshot_transfer_resumes_across_repeated_disconnects() {
         builder.snapshot_bytes_per_second(128 << 10)
     })
     .await;
-    let two = cluster.add_learner().await;
+    let replica2 = cluster.add_learner().await;
     with_timeout(async {
-        while two.status().applied == 0 {
+        while replica2.status().applied == 0 {
             tokio::time::sleep(Duration::from_millis(1500)).await;
             cluster.cut(2);
             cluster.heal();
         }
     })
     .await;
-    assert_eq!(read_list(&two).await, numbers);
+    assert_eq!(read_list(&replica2).await, numbers);
     let metrics = cluster.replica(1).metrics();
     assert!(metrics.contains("_resumes_total{"), "{metrics}");
 }

@@ -32,17 +32,18 @@ async fn members_with_tls_from_files_or_memory_reject_an_untrusted_peer() {
         fs::write(root.join(name), text).unwrap();
     }
     let initial_member = |id| builder(id, root).bootstrap(members[..2].to_vec());
-    let one = initial_member(1).tls_files(root.join("cert"), root.join("key"), root.join("ca"));
-    let one = one.start(List::default()).await.unwrap();
-    let two = initial_member(2)
+    let replica1 =
+        initial_member(1).tls_files(root.join("cert"), root.join("key"), root.join("ca"));
+    let replica1 = replica1.start(List::default()).await.unwrap();
+    let replica2 = initial_member(2)
         .tls_pem(cert, key, ca.clone())
         .start(List::default())
         .await
         .unwrap();
-    apply_range(&one, 0..3).await;
-    assert_eq!(read_list(&two).await, [0, 1, 2]);
+    apply_range(&replica1, 0..3).await;
+    assert_eq!(read_list(&replica2).await, [0, 1, 2]);
 
-    retry_transient(async || one.add_learner(3, &members[2].1).await).await;
+    retry_transient(async || replica1.add_learner(3, &members[2].1).await).await;
     let [cert, key, _] = certificate();
     let untrusted_peer = builder(3, root)
         .listen(&members[2].1)
@@ -70,12 +71,12 @@ async fn a_no_leader_error_mentions_a_rejected_peer_certificate() {
             .timeout(std::time::Duration::from_secs(1));
         initial_member.start(List::default()).await.unwrap()
     };
-    let one = start(1).await;
-    let _two = start(2).await;
+    let replica1 = start(1).await;
+    let _replica2 = start(2).await;
     let mentions_cause =
         |text: String| text.contains("member 2 at https") && text.contains("certificate");
     with_timeout(async {
-        while !mentions_cause(one.read(|_| ()).await.unwrap_err().to_string()) {}
+        while !mentions_cause(replica1.read(|_| ()).await.unwrap_err().to_string()) {}
     })
     .await;
 }
@@ -94,11 +95,11 @@ async fn a_member_whose_own_certificate_is_rejected_reports_that_cause() {
             .timeout(std::time::Duration::from_secs(1));
         initial_member.start(List::default()).await.unwrap()
     };
-    let _one = start(1, "127.0.0.1").await;
-    let two = start(2, "127.0.0.9").await;
+    let _replica1 = start(1, "127.0.0.1").await;
+    let replica2 = start(2, "127.0.0.9").await;
     let mentions_cause = |text: String| text.contains("rejected this member's certificate");
     with_timeout(async {
-        while !mentions_cause(two.read(|_| ()).await.unwrap_err().to_string()) {}
+        while !mentions_cause(replica2.read(|_| ()).await.unwrap_err().to_string()) {}
     })
     .await;
 }
@@ -139,32 +140,32 @@ async fn a_member_moves_to_another_url_and_all_layers_have_metrics() {
     let root = tempfile::tempdir().unwrap();
     let members = urls("http", 3);
     let member = |id| builder(id, root.path());
-    let one = member(1)
+    let replica1 = member(1)
         .bootstrap(members[..1].to_vec())
         .start(List::default())
         .await
         .unwrap();
-    retry_transient(async || one.add_learner(2, &members[1].1).await).await;
-    let two = member(2)
+    retry_transient(async || replica1.add_learner(2, &members[1].1).await).await;
+    let replica2 = member(2)
         .listen(&members[1].1)
         .join(&members[0].1)
         .start(List::default())
         .await
         .unwrap();
-    apply_range(&two, 0..3).await;
-    two.stop().await.unwrap();
+    apply_range(&replica2, 0..3).await;
+    replica2.stop().await.unwrap();
 
-    retry_transient(async || one.set_url(2, &members[2].1).await).await;
-    let two = member(2)
+    retry_transient(async || replica1.set_url(2, &members[2].1).await).await;
+    let replica2 = member(2)
         .listen(&members[2].1)
         .start(List::default())
         .await
         .unwrap();
-    assert_eq!(read_list(&two).await, [0, 1, 2]);
-    assert_eq!(two.members()[1].url, members[2].1);
-    retry_transient(async || two.promote(2).await).await;
+    assert_eq!(read_list(&replica2).await, [0, 1, 2]);
+    assert_eq!(replica2.members()[1].url, members[2].1);
+    retry_transient(async || replica2.promote(2).await).await;
 
-    let text = one.metrics();
+    let text = replica1.metrics();
     for series in [
         "etcd_server_has_leader ",
         "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"0.001\"}",
@@ -180,9 +181,10 @@ async fn a_member_moves_to_another_url_and_all_layers_have_metrics() {
     ] {
         assert!(text.lines().any(|line| line == series), "{series}\n{text}");
     }
-    apply_range(&one, 3..4).await;
+    apply_range(&replica1, 3..4).await;
     assert!(
-        one.metrics()
+        replica1
+            .metrics()
             .contains("\nreplica_proposal_duration_seconds_count 1\n")
     );
     let declared = declared_metrics();

@@ -59,8 +59,9 @@ pub(crate) async fn retry_transient<T>(request: impl AsyncFn() -> Result<T, Erro
                 Ok(result) => return result,
                 Err(error) => error,
             };
-            let is_slow = matches!(error.kind(), Unwell(_) | Refused(Rejection::NoMajority(_)));
-            assert!(error.is_transient() || is_slow, "{error}");
+            let is_caused_by_slow_machine =
+                matches!(error.kind(), Unwell(_) | Refused(Rejection::NoMajority(_)));
+            assert!(error.is_transient() || is_caused_by_slow_machine, "{error}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     })

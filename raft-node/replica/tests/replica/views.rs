@@ -104,47 +104,50 @@ async fn increment(replica: &Replica<Counter>, commands: u64) {
 #[tokio::test]
 async fn commands_continue_while_a_view_is_written_for_a_snapshot_backup_or_new_member() {
     let (mut cluster, fixture) = cluster(1, true).await;
-    let one = cluster.replica(1);
+    let replica1 = cluster.replica(1);
     let root = tempfile::tempdir().unwrap();
     fixture.is_blocked.store(true, SeqCst);
-    increment(&one, 25).await;
+    increment(&replica1, 25).await;
     until(|| fixture.writers.load(SeqCst) == 1).await;
     let concurrent_commands = async {
         until(|| fixture.writers.load(SeqCst) == 2).await;
-        increment(&one, 5).await;
-        assert_eq!(one.status().snapshot_index, 1);
+        increment(&replica1, 5).await;
+        assert_eq!(replica1.status().snapshot_index, 1);
         fixture.is_blocked.store(false, SeqCst);
     };
-    let (backup, ()) = tokio::join!(one.backup(root.path().join("backup")), concurrent_commands);
+    let (backup, ()) = tokio::join!(
+        replica1.backup(root.path().join("backup")),
+        concurrent_commands
+    );
     backup.unwrap();
-    until(|| one.status().snapshot_index > 20).await;
+    until(|| replica1.status().snapshot_index > 20).await;
 
     fixture.is_blocked.store(true, SeqCst);
     let writers = fixture.writers.load(SeqCst);
-    let two = cluster.add_learner().await;
+    let replica2 = cluster.add_learner().await;
     until(|| fixture.writers.load(SeqCst) > writers).await;
-    increment(&one, 5).await;
+    increment(&replica1, 5).await;
     fixture.is_blocked.store(false, SeqCst);
     assert_eq!(
-        retry_transient(async || two.read(|counter| counter.sum).await).await,
+        retry_transient(async || replica2.read(|counter| counter.sum).await).await,
         35
     );
 
     // Stopping does not wait for the view to finish writing.
     fixture.is_blocked.store(true, SeqCst);
     let writers = fixture.writers.load(SeqCst);
-    increment(&one, 25).await;
+    increment(&replica1, 25).await;
     until(|| fixture.writers.load(SeqCst) > writers).await;
-    let one = with_timeout(cluster.restart(1)).await;
+    let replica1 = with_timeout(cluster.restart(1)).await;
     assert_eq!(
-        retry_transient(async || one.read(|counter| counter.sum).await).await,
+        retry_transient(async || replica1.read(|counter| counter.sum).await).await,
         60
     );
     cluster.stop().await;
 
     let path = root.path().join("backup");
-    let empty = |_| Counter { sum: 0, own: None };
-    let restored = Cluster::start_with(1, empty, move |builder| {
+    let empty_state = |_| Counter { sum: 0, own: None };
+    let restored = Cluster::start_with(1, empty_state, move |builder| {
         builder.cluster_name("new").restore_from(&path)
     })
     .await;

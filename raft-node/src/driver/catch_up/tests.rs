@@ -13,7 +13,7 @@ use crate::{
     wal::{Metadata, Prepare, Wal, WalOptions},
 };
 
-const LAGGING: MemberId = MemberId(2);
+const LAGGING_MEMBER: MemberId = MemberId(2);
 const DIR: &str = "wal";
 const TICKS_PER_SECOND: u64 = 10;
 
@@ -144,7 +144,7 @@ impl Leader {
             self.harness.event(Event::WalRead(read));
         }
         let mut appends = self.harness.take_sent(MessageType::Append);
-        appends.retain(|append| append.to == LAGGING.0);
+        appends.retain(|append| append.to == LAGGING_MEMBER.0);
         appends
     }
 
@@ -173,7 +173,7 @@ impl Leader {
         assert_eq!(leader.reject(2, 2).next_outgoing(), Outgoing::Snapshot);
         assert_eq!(leader.commit_entries(8).catching_up, Some(32));
         leader.harness.event(Event::SnapshotImage {
-            to: LAGGING,
+            to: LAGGING_MEMBER,
             index: 40,
         });
         leader
@@ -181,7 +181,7 @@ impl Leader {
 
     fn deliver_snapshot(&mut self) {
         self.harness.event(Event::SnapshotReport {
-            to: LAGGING,
+            to: LAGGING_MEMBER,
             ok: true,
         });
     }
@@ -261,18 +261,18 @@ fn a_returning_follower_gets_entries_or_a_snapshot() {
 fn each_entry_is_sent_once_and_within_the_window() {
     let mut leader = Leader::new(None, 0);
     leader.commit_entries(300);
-    let mut last = 5;
+    let mut last_index = 5;
     let mut round_trips = 0;
-    leader.reject(last, 2);
-    while last < 332 {
+    leader.reject(last_index, 2);
+    while last_index < 332 {
         for append in leader.appends() {
-            assert_eq!((append.index, append.log_term), (last, 2));
-            last += append.entries.len() as u64;
+            assert_eq!((append.index, append.log_term), (last_index, 2));
+            last_index += append.entries.len() as u64;
         }
         leader.harness.acknowledge(3, 332);
         leader.harness.tick();
         assert_eq!(leader.heartbeat().next_outgoing(), Outgoing::Nothing);
-        leader.harness.acknowledge(2, last);
+        leader.harness.acknowledge(2, last_index);
         round_trips += 1;
         assert!(round_trips < 10, "appends are pipelined");
     }
@@ -342,9 +342,9 @@ fn entries_are_retained_as_long_as_the_follower_advances() {
 
 #[test]
 fn a_large_snapshot_gets_more_space_and_more_time_to_install() {
-    const BYTES: u64 = 200 * INSTALL_BYTES_PER_SECOND;
+    const IMAGE_BYTES: u64 = 200 * INSTALL_BYTES_PER_SECOND;
     for catches_up_first in [false, true] {
-        let mut leader = Leader::sending_snapshot(BYTES);
+        let mut leader = Leader::sending_snapshot(IMAGE_BYTES);
         leader.deliver_snapshot();
         if catches_up_first {
             for _ in 0..3 * TICKS_PER_SECOND {
@@ -357,7 +357,7 @@ fn a_large_snapshot_gets_more_space_and_more_time_to_install() {
                     .driver
                     .snapshot_sender
                     .catch_up
-                    .contains(LAGGING)
+                    .contains(LAGGING_MEMBER)
             );
             for _ in 0..3 * TICKS_PER_SECOND {
                 leader.heartbeat().commit_entries(1);
@@ -367,7 +367,7 @@ fn a_large_snapshot_gets_more_space_and_more_time_to_install() {
         let retention = leader.commit_entries(250 * TICKS_PER_SECOND);
         assert_eq!(
             (retention.catching_up, retention.bytes_max),
-            (Some(40), BYTES)
+            (Some(40), IMAGE_BYTES)
         );
         assert_eq!(
             leader.commit_entries(12 * TICKS_PER_SECOND).catching_up,
@@ -386,7 +386,9 @@ fn a_follower_that_exits_during_an_installation_gets_time_to_open_its_database()
         Some(40)
     );
     for _ in 0..3 {
-        leader.harness.event(Event::ConnectionRefused(LAGGING));
+        leader
+            .harness
+            .event(Event::ConnectionRefused(LAGGING_MEMBER));
         assert_eq!(
             leader.commit_entries(50 * TICKS_PER_SECOND).catching_up,
             Some(40)
@@ -410,7 +412,7 @@ fn an_empty_member_that_loses_its_snapshot_gets_another() {
 
 #[test]
 fn a_leader_that_is_elected_again_continues_its_snapshot_if_the_transport_can() {
-    for (can_continue, expected, retained) in [
+    for (can_continue, expected, retained_index) in [
         (true, Outgoing::Nothing, 40),
         (false, Outgoing::Snapshot, 50),
     ] {
@@ -422,30 +424,30 @@ fn a_leader_that_is_elected_again_continues_its_snapshot_if_the_transport_can() 
         }
         leader.harness = leader.harness.elect();
         assert_eq!(leader.reject(2, 2).next_outgoing(), expected);
-        assert_eq!(leader.commit_entries(30).catching_up, Some(retained));
+        assert_eq!(leader.commit_entries(30).catching_up, Some(retained_index));
     }
 }
 
 #[test]
 fn a_follower_that_is_catching_up_gets_a_snapshot_only_if_that_saves_enough() {
-    const IMAGE: u64 = 3 * MIN_CATCH_UP_BYTES;
+    const SNAPSHOT_BYTES: u64 = 3 * MIN_CATCH_UP_BYTES;
     for (image_bytes, while_advancing, after_snapshot) in [
-        (IMAGE, IMAGE, 4 * IMAGE),
+        (SNAPSHOT_BYTES, SNAPSHOT_BYTES, 4 * SNAPSHOT_BYTES),
         (1, MIN_CATCH_UP_BYTES, MIN_CATCH_UP_BYTES),
         (0, u64::MAX, u64::MAX),
     ] {
         let mut leader = Leader::new(None, image_bytes);
         let driver = &mut leader.harness.driver;
         let catch_up = &mut driver.snapshot_sender.catch_up;
-        catch_up.on_snapshot_sent(LAGGING, 9);
-        catch_up.on_snapshot_delivered(Duration::ZERO, LAGGING);
+        catch_up.on_snapshot_sent(LAGGING_MEMBER, 9);
+        catch_up.on_snapshot_delivered(Duration::ZERO, LAGGING_MEMBER);
         assert_eq!(
-            catch_up.wal_bytes_max(&driver.cx, LAGGING, 9),
+            catch_up.wal_bytes_max(&driver.cx, LAGGING_MEMBER, 9),
             Some(after_snapshot)
         );
         catch_up.installs.clear();
         assert_eq!(
-            catch_up.wal_bytes_max(&driver.cx, LAGGING, 9),
+            catch_up.wal_bytes_max(&driver.cx, LAGGING_MEMBER, 9),
             Some(while_advancing)
         );
     }

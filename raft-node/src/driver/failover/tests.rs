@@ -43,7 +43,7 @@ fn a_false_suspicion_only_delays_requests_and_resends_no_proposal() {
     let forwarded = harness.take_sent(MessageType::Propose);
     assert_eq!((forwarded.len(), forwarded[0].entries.len()), (1, 1));
     assert_eq!(harness.take_sent(MessageType::ReadIndex).len(), 1);
-    assert_eq!(harness.failed, []);
+    assert_eq!(harness.failed_proposals, []);
     assert_eq!(harness.driver.next_deadline(), None);
 }
 
@@ -54,14 +54,14 @@ fn a_refused_connection_is_ignored_unless_it_could_lead_to_a_safe_election() {
             .driver
             .holds_proposals()
     );
-    let learner = ConfState {
+    let learner_conf_state = ConfState {
         voters: vec![2, 3, 4],
         learners: vec![1],
         ..ConfState::default()
     };
     for harness in [
         Harness::with_config(3, |config| config.pre_vote = false),
-        Harness::with_conf_state(learner, |_| {}),
+        Harness::with_conf_state(learner_conf_state, |_| {}),
         Harness::new(2),
         Harness::new(1),
     ] {
@@ -148,7 +148,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Returns a cluster with a leader, and the followers in varying order.
+    /// Returns a cluster that has elected a leader, and its followers in a seed-dependent order.
     fn new(seed: u64) -> (Cluster, Vec<usize>) {
         let size = 3 + seed % 3;
         let member = |id| {
@@ -290,32 +290,33 @@ fn a_suspecting_minority_changes_no_term_and_fails_no_proposal() {
     }
 }
 
-/// Members that get no reports behave like etcd. They lost the leader long ago, so they are already campaigning.
+/// Members that get no connection-refused reports behave like etcd. They lost contact with the leader long ago, so they
+/// are already campaigning.
 #[test]
 fn the_winner_of_an_early_election_always_knows_that_it_was_early() {
     let mut early_elections = 0;
     for seed in SEEDS {
         let (mut cluster, followers) = Cluster::new(seed);
-        let (unaware, aware) = followers.split_at(followers.len() / 2);
-        cluster.partitioned = unaware.into();
+        let (unaware_followers, aware_followers) = followers.split_at(followers.len() / 2);
+        cluster.partitioned = unaware_followers.into();
         let delay = cluster.rng.random_range(2 * TIMEOUT_MS..3 * TIMEOUT_MS);
         assert_eq!(cluster.run_until_elected(delay), None);
-        for follower in aware {
+        for follower in aware_followers {
             cluster.partitioned.push(*follower);
             cluster.report_connection_refused(*follower);
         }
         if seed % 2 == 0 {
-            cluster.members[unaware[0]]
+            cluster.members[unaware_followers[0]]
                 .driver
                 .cx
                 .raw_node
                 .campaign()
                 .unwrap();
-            cluster.members[unaware[0]].run_until_idle();
+            cluster.members[unaware_followers[0]].run_until_idle();
         }
         if let Some(winner) = cluster.run_until_elected(TIMEOUT_MS - 3 * TICK_MS) {
             assert!(
-                aware.contains(&winner) && cluster.knows_of_early_election(winner),
+                aware_followers.contains(&winner) && cluster.knows_of_early_election(winner),
                 "seed {seed}"
             );
             early_elections += 1;
@@ -346,12 +347,12 @@ fn a_member_campaigns_if_the_candidate_that_it_supports_fails() {
         context: CAMPAIGN_EARLY.into(),
         ..message_from(3, MessageType::RequestPreVote, 3)
     });
-    for requests in [0, 4] {
+    for expected_requests in [0, 4] {
         harness.tick();
         harness.persist();
         assert_eq!(
             harness.take_sent(MessageType::RequestPreVote).len(),
-            requests
+            expected_requests
         );
     }
 }

@@ -66,9 +66,9 @@ fn follow(follower: &mut Harness, leader: u64, term: u64, ticks: usize) {
 fn assert_waits_for_the_request_timeout(mut follower: Harness) {
     apply_entry_of_successor(&mut follower);
     follow(&mut follower, 3, TERM + 1, 65);
-    assert_eq!(follower.failed, []);
+    assert_eq!(follower.failed_proposals, []);
     follow(&mut follower, 3, TERM + 1, 10);
-    assert_eq!(follower.failed, [(1, ProposeError::Timeout)]);
+    assert_eq!(follower.failed_proposals, [(1, ProposeError::Timeout)]);
     assert_eq!(follower.take_sent(T::Propose), [], "nothing is resent");
 }
 
@@ -81,9 +81,13 @@ fn a_fenced_proposal_fails_as_soon_as_an_entry_of_a_later_term_is_applied() {
         Some(TERM)
     );
     follow(&mut follower, 3, TERM + 1, 1);
-    assert_eq!(follower.failed, [], "the successor may have inherited it");
+    assert_eq!(
+        follower.failed_proposals,
+        [],
+        "the successor may have inherited it"
+    );
     apply_entry_of_successor(&mut follower);
-    assert_eq!(follower.failed, [(1, ProposeError::LeaderLost)]);
+    assert_eq!(follower.failed_proposals, [(1, ProposeError::LeaderLost)]);
 }
 
 #[test]
@@ -125,13 +129,13 @@ fn a_late_announcement_lifts_the_fence_unless_the_proposal_has_failed() {
 #[test]
 fn a_follower_uses_a_new_fence_after_a_failed_transfer() {
     let mut follower = Harness::new(3);
-    let lifted = announce(&mut follower);
+    let lifted_fence = announce(&mut follower);
     follow(&mut follower, 2, TERM, 12);
     assert_eq!(forward(&mut follower, 1), None, "it may still succeed");
     follow(&mut follower, 2, TERM, 13);
-    assert!(forward(&mut follower, 2).is_some_and(|fence| fence != lifted));
+    assert!(forward(&mut follower, 2).is_some_and(|fence| fence != lifted_fence));
     apply_entry_of_successor(&mut follower);
-    assert_eq!(follower.failed, [(2, ProposeError::LeaderLost)]);
+    assert_eq!(follower.failed_proposals, [(2, ProposeError::LeaderLost)]);
 }
 
 /// Returns a fenced proposal from member 3.
@@ -180,10 +184,10 @@ fn a_former_leader_neither_forwards_nor_appends_a_fenced_proposal() {
     harness.receive(fenced_proposal(FENCE));
     assert_eq!(harness.take_sent(T::Propose), []);
 
-    let mut reelected = harness.become_leader();
-    let last_index = reelected.driver.status().last_index;
-    reelected.receive(fenced_proposal(FENCE));
-    assert_eq!(reelected.driver.status().last_index, last_index);
+    let mut reelected_leader = harness.become_leader();
+    let last_index = reelected_leader.driver.status().last_index;
+    reelected_leader.receive(fenced_proposal(FENCE));
+    assert_eq!(reelected_leader.driver.status().last_index, last_index);
 }
 
 #[test]

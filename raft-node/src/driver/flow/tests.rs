@@ -21,7 +21,7 @@ fn leader() -> Harness {
 }
 
 /// Returns the appends sent to member 2. Member 3 stores and acknowledges everything immediately.
-fn appends(harness: &mut Harness) -> Vec<Message> {
+fn take_appends(harness: &mut Harness) -> Vec<Message> {
     harness.acknowledge(3, harness.driver.status().last_index);
     harness.persist();
     let mut sent = harness.take_sent(MessageType::Append);
@@ -30,7 +30,7 @@ fn appends(harness: &mut Harness) -> Vec<Message> {
     sent
 }
 
-fn heartbeat_response(harness: &mut Harness) {
+fn receive_heartbeat_response(harness: &mut Harness) {
     let term = harness.driver.status().term;
     harness.receive(message_from(2, MessageType::HeartbeatResponse, term));
 }
@@ -43,11 +43,11 @@ fn reads_cause_no_resends_to_a_follower_whose_disk_hangs() {
             false => leader(),
         };
         harness.propose(1);
-        appends(&mut harness);
+        take_appends(&mut harness);
         for _ in 0..5 {
             harness.tick();
-            (0..100).for_each(|_| heartbeat_response(&mut harness));
-            let sent = appends(&mut harness);
+            (0..100).for_each(|_| receive_heartbeat_response(&mut harness));
+            let sent = take_appends(&mut harness);
             assert!(
                 matches!(&sent[..], [one] if one.entries.is_empty()),
                 "{sent:?}"
@@ -68,7 +68,7 @@ fn a_probe_is_not_repeated_if_its_response_arrives_with_a_heartbeat_response() {
         harness.driver.handle_message(harness.now, response);
     }
     assert!(
-        appends(&mut harness)
+        take_appends(&mut harness)
             .iter()
             .all(|append| append.entries.is_empty())
     );
@@ -78,13 +78,13 @@ fn a_probe_is_not_repeated_if_its_response_arrives_with_a_heartbeat_response() {
 fn a_reconnected_follower_gets_the_next_entry_immediately() {
     let mut harness = leader();
     harness.event(Event::Unreachable(MemberId(2)));
-    appends(&mut harness);
+    take_appends(&mut harness);
     harness.tick();
-    heartbeat_response(&mut harness);
-    let probe = appends(&mut harness).remove(0);
+    receive_heartbeat_response(&mut harness);
+    let probe = take_appends(&mut harness).remove(0);
     harness.acknowledge(2, probe.index);
     harness.propose(1);
-    assert_eq!(appends(&mut harness)[0].entries.len(), 1);
+    assert_eq!(take_appends(&mut harness)[0].entries.len(), 1);
 }
 
 #[test]
@@ -92,15 +92,15 @@ fn a_follower_that_needs_compacted_entries_gets_a_snapshot() {
     let mut harness = leader();
     harness.driver.cx.config.catch_up_entries = 0;
     (0..30).for_each(|id| harness.propose(id));
-    appends(&mut harness);
+    take_appends(&mut harness);
     harness.apply();
     harness.driver.cx.raw_node.mut_store().compact(25).unwrap();
     harness.tick();
-    heartbeat_response(&mut harness);
-    // Its window is full, so it needs nothing until it has responded to an empty append.
-    let empty = appends(&mut harness).remove(0);
-    assert_eq!(empty.entries, []);
-    harness.acknowledge(2, empty.index);
+    receive_heartbeat_response(&mut harness);
+    // Member 2's window is full, so it needs nothing until it has responded to an empty append.
+    let empty_append = take_appends(&mut harness).remove(0);
+    assert_eq!(empty_append.entries, []);
+    harness.acknowledge(2, empty_append.index);
     let state = harness.driver.cx.raw_node.raft.prs().get(2).unwrap().state;
     assert_eq!(state, ProgressState::Snapshot);
 }
@@ -110,20 +110,20 @@ fn stored_entries_are_not_resent_if_only_the_responses_were_lost() {
     let mut harness = leader();
     (0..60).for_each(|id| harness.propose(id));
     for _ in 0..3 {
-        let sent = appends(&mut harness);
+        let sent = take_appends(&mut harness);
         let last = sent.iter().flat_map(|append| &append.entries).next_back();
         harness.acknowledge(2, last.unwrap().index);
     }
-    let sent = appends(&mut harness);
+    let sent = take_appends(&mut harness);
     let follower_last_index = sent[1].index;
-    let rejected = sent[2].index;
+    let rejected_index = sent[2].index;
     harness.receive(Message {
         reject: true,
-        index: rejected,
+        index: rejected_index,
         reject_hint: follower_last_index,
         ..message_from(2, MessageType::AppendResponse, sent[0].term)
     });
-    assert_eq!(appends(&mut harness)[0].index, follower_last_index);
+    assert_eq!(take_appends(&mut harness)[0].index, follower_last_index);
 }
 
 /// Member 2 is behind a link that preserves order, but may lose messages in both directions.
@@ -148,7 +148,7 @@ fn the_invariants_hold_on_a_slow_link_that_loses_messages() {
                 }
                 2 if rng.random_bool(0.3) => {
                     harness.tick();
-                    heartbeat_response(&mut harness);
+                    receive_heartbeat_response(&mut harness);
                 }
                 3 | 4 => {
                     if let Some(append) = to_follower.pop_front().filter(|_| !is_lost) {
@@ -176,7 +176,7 @@ fn the_invariants_hold_on_a_slow_link_that_loses_messages() {
                 }
                 _ => {}
             }
-            for append in appends(&mut harness) {
+            for append in take_appends(&mut harness) {
                 for entry in &append.entries {
                     assert!(
                         is_lossy || entry.index > highest_sent,

@@ -13,7 +13,7 @@ use crate::{
 /// The term in which the harness leads.
 const TERM: u64 = 2;
 
-fn forwarded(data: impl Into<Bytes>) -> Message {
+fn forwarded_proposal(data: impl Into<Bytes>) -> Message {
     let entry = Entry {
         data: data.into(),
         ..Entry::default()
@@ -53,7 +53,7 @@ fn vote_for_successor(harness: &mut Harness) {
 fn proposals_sent_before_the_announcement_reach_the_successor() {
     let mut harness = transferring_leader(false);
     harness.receive(announcement(2, T::HeartbeatResponse));
-    harness.receive(forwarded("a"));
+    harness.receive(forwarded_proposal("a"));
     harness.acknowledge(2, 3);
     assert_eq!(harness.take_sent(T::TimeoutNow), []);
     harness.receive(announcement(3, T::HeartbeatResponse));
@@ -63,14 +63,14 @@ fn proposals_sent_before_the_announcement_reach_the_successor() {
 
 #[test]
 fn a_follower_that_does_not_respond_delays_the_transfer_only_briefly() {
-    let mut silent = transferring_leader(false);
-    (0..ANNOUNCE_HEARTBEATS).for_each(|_| silent.tick());
-    assert_eq!(silent.take_sent(T::TimeoutNow).len(), 1);
+    let mut with_silent_followers = transferring_leader(false);
+    (0..ANNOUNCE_HEARTBEATS).for_each(|_| with_silent_followers.tick());
+    assert_eq!(with_silent_followers.take_sent(T::TimeoutNow).len(), 1);
 
-    let mut down = transferring_leader(false);
-    down.receive(announcement(2, T::HeartbeatResponse));
-    down.event(Event::Unreachable(MemberId(3)));
-    assert_eq!(down.take_sent(T::TimeoutNow).len(), 1);
+    let mut with_unreachable_follower = transferring_leader(false);
+    with_unreachable_follower.receive(announcement(2, T::HeartbeatResponse));
+    with_unreachable_follower.event(Event::Unreachable(MemberId(3)));
+    assert_eq!(with_unreachable_follower.take_sent(T::TimeoutNow).len(), 1);
 }
 
 #[test]
@@ -87,10 +87,10 @@ fn an_unacknowledged_announcement_is_repeated() {
 #[test]
 fn changing_the_target_appends_nothing_while_the_old_target_may_campaign() {
     let mut harness = transferring_leader(true);
-    harness.receive(forwarded("a"));
+    harness.receive(forwarded_proposal("a"));
     harness.echoes_announcements = false;
     harness.driver.transfer_leadership(MemberId(3)).unwrap();
-    harness.receive(forwarded("b"));
+    harness.receive(forwarded_proposal("b"));
     assert_eq!(harness.driver.status().last_index, 2);
     assert_eq!(harness.driver.cx.raw_node.raft.lead_transferee, Some(3));
 }
@@ -98,13 +98,13 @@ fn changing_the_target_appends_nothing_while_the_old_target_may_campaign() {
 #[test]
 fn late_proposals_are_forwarded_to_the_new_leader() {
     let mut harness = transferring_leader(true);
-    harness.receive(forwarded("a"));
+    harness.receive(forwarded_proposal("a"));
     vote_for_successor(&mut harness);
-    harness.receive(forwarded("b"));
+    harness.receive(forwarded_proposal("b"));
     harness.receive(message_from(2, T::Heartbeat, TERM + 1));
     let expected = ["a", "b"].map(|data| Message {
         to: 2,
-        ..forwarded(data)
+        ..forwarded_proposal(data)
     });
     assert_eq!(harness.take_sent(T::Propose), expected);
     assert_eq!(harness.driver.status().last_index, 2);
@@ -113,7 +113,7 @@ fn late_proposals_are_forwarded_to_the_new_leader() {
 #[test]
 fn a_failed_transfer_appends_the_held_proposals() {
     let mut harness = transferring_leader(true);
-    harness.receive(forwarded("a"));
+    harness.receive(forwarded_proposal("a"));
     for _ in 0..10 {
         assert_eq!(harness.driver.status().last_index, 2);
         harness.tick();
@@ -126,7 +126,7 @@ fn held_proposals_are_bounded_in_size_and_age() {
     let mut harness = transferring_leader(true);
     vote_for_successor(&mut harness);
     let large = Bytes::from(vec![0; HELD_BYTES_MAX / 4]);
-    (0..10).for_each(|_| harness.receive(forwarded(large.clone())));
+    (0..10).for_each(|_| harness.receive(forwarded_proposal(large.clone())));
     assert_eq!(harness.driver.transfer.held.len(), 3);
     (0..10).for_each(|_| harness.tick());
     assert_eq!(harness.driver.transfer.held_bytes, 0);
@@ -153,7 +153,7 @@ fn held_proposals_are_released_at_most_once_in_order_and_in_time() {
                 4..10 => harness.receive(message_from(3, T::HeartbeatResponse, TERM)),
                 10..25 => harness.tick(),
                 _ => {
-                    harness.receive(forwarded(vec![arrivals.len() as u8]));
+                    harness.receive(forwarded_proposal(vec![arrivals.len() as u8]));
                     arrivals.push(harness.now);
                 }
             }

@@ -24,7 +24,7 @@ impl World {
         let now = self.now;
         let (due, later) = mem::take(&mut self.deliveries)
             .into_iter()
-            .partition(|p| p.due_at <= now);
+            .partition(|delivery| delivery.due_at <= now);
         self.deliveries = later;
         let due: Vec<Delivery> = due;
         for delivery in due {
@@ -99,12 +99,12 @@ impl World {
         }
         for entry in &message.entries {
             let position = (entry.index, entry.term);
-            let first = self
+            let first_seen = self
                 .entries
                 .entry(position)
                 .or_insert_with(|| entry.data.clone());
             assert_eq!(
-                *first, entry.data,
+                *first_seen, entry.data,
                 "member {} sends another entry at {position:?}",
                 message.from
             );

@@ -23,7 +23,7 @@ impl World {
         }
         process.wal_busy_until = now + if stalls { stall_time } else { latency };
         if !stalls && process.write().is_err() {
-            // A failed write ends the process.
+            // A failed write terminates the process.
             self.failed_writes += 1;
             self.crash(id);
         }
@@ -42,7 +42,7 @@ impl World {
         if now < process.apply_busy_until {
             return;
         }
-        if process.installs_next() && process.install_started_at.is_none() {
+        if process.has_pending_install() && process.install_started_at.is_none() {
             process.install_started_at = Some(now);
             process.apply_busy_until = now + u32::try_from(install_ms).unwrap_or(1) * MS;
             return;
@@ -54,7 +54,7 @@ impl World {
         process.install_started_at = None;
         if let Some(member) = self.members.get(&id) {
             let flush = flush && member.flushes;
-            member.machine.flush.store(flush, Ordering::SeqCst);
+            member.machine.should_flush.store(flush, Ordering::SeqCst);
         }
         if let Some(process) = self.process(id) {
             process.apply();
@@ -73,10 +73,10 @@ impl World {
         if member.machine.removed.lock().contains(&id) {
             process.removed_at.get_or_insert(now);
         }
-        let from = process.checked_index + 1;
-        for (index, request) in process.state().log.range(from..) {
-            let first = self.applied_requests.entry(*index).or_insert(*request);
-            assert_eq!(first, request, "member {id} at index {index}");
+        let next_index = process.checked_index + 1;
+        for (index, request) in process.state().log.range(next_index..) {
+            let first_applied = self.applied_requests.entry(*index).or_insert(*request);
+            assert_eq!(first_applied, request, "member {id} at index {index}");
         }
         let applied = process.state().applied.0;
         process.checked_index = applied;
@@ -95,11 +95,11 @@ impl World {
                 // Scripts make several changes with this ID.
                 _ if request == 0 => {}
                 Ok(index) => {
-                    let before = self.acknowledged.insert(request, index);
-                    assert_eq!(before, None, "acknowledged once");
+                    let previous = self.acknowledged.insert(request, index);
+                    assert_eq!(previous, None, "acknowledged once");
                 }
                 // The audit checks that the entry is not committed from now on.
-                Err(ProposeError::LeaderLost) => self.lost_with_leader += 1,
+                Err(ProposeError::LeaderLost) => self.leader_lost_count += 1,
                 // The entry may or may not be applied.
                 Err(
                     ProposeError::Timeout

@@ -1,4 +1,4 @@
-//! Simulations under many seeds.
+//! Runs each simulation scenario with many seeds.
 
 use super::*;
 
@@ -94,11 +94,11 @@ fn membership_changes_survive_faults() {
         ..FAULTY
     };
     let worlds = run("changes", 1000..1120, &scenario);
-    let acknowledged = |w: &World| {
+    let acknowledged_changes = |w: &World| {
         let changes = w.conf_change_ids.iter();
         changes.filter(|c| w.acknowledged.contains_key(c)).count()
     };
-    let changes: usize = worlds.iter().map(acknowledged).sum();
+    let changes: usize = worlds.iter().map(acknowledged_changes).sum();
     let members = worlds.iter().flat_map(|w| w.members.values());
     let removed = members.filter(|m| m.has_left).count();
     println!("{changes} changes, {removed} left");
@@ -131,7 +131,7 @@ fn late_proposals_are_not_committed_after_they_have_failed() {
         ..BASELINE
     };
     let worlds = run("late proposals", 7000..7030, &scenario);
-    let lost: usize = worlds.iter().map(|world| world.lost_with_leader).sum();
+    let lost: usize = worlds.iter().map(|world| world.leader_lost_count).sum();
     assert!(lost > 100, "{lost}");
 }
 
@@ -157,7 +157,7 @@ fn no_acknowledged_proposal_is_lost_on_faulty_disks() {
     let boots: u64 = worlds
         .iter()
         .flat_map(|w| w.members.values())
-        .map(|m| m.boots)
+        .map(|m| m.boot_count)
         .sum();
     println!(
         "{acknowledged} acknowledged, {snapshots} snapshots, {boots} boots, {failed} failed writes"
@@ -183,7 +183,7 @@ fn a_sole_voter_and_its_learners_never_diverge() {
 }
 
 #[test]
-fn a_slow_installation_does_not_delay_an_election() {
+fn a_slow_snapshot_installation_does_not_delay_an_election() {
     // Elections time out after 100 to 200 ms, and one split vote is possible.
     let scenario = Scenario {
         install_ms_max: 6_000,

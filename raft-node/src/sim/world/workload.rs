@@ -1,4 +1,4 @@
-//! Clients and faults of the simulation.
+//! Generates the simulation's client requests and faults.
 
 use rand::{
     Rng,
@@ -17,14 +17,14 @@ impl World {
             return;
         };
         let mut remaining = process.state().voters.clone().into_iter();
-        let ready = process
+        let can_stop = process
             .removed_at
             .is_some_and(|removed_at| now > removed_at + 200 * MS)
             && remaining.all(|voter| {
                 let remaining = self.members.get(&voter).and_then(|m| m.process.as_ref());
                 remaining.is_some_and(|process| process.has_applied_removal(id))
             });
-        if ready && let Some(member) = self.members.get_mut(&id) {
+        if can_stop && let Some(member) = self.members.get_mut(&id) {
             member.process = None;
             member.has_left = true;
         }
@@ -33,7 +33,7 @@ impl World {
     /// Makes random requests and injects random faults.
     pub(super) fn inject_requests_and_faults(&mut self) {
         let scenario = self.scenario.clone();
-        let alive = self.alive();
+        let alive = self.running_members();
         if let Some(&id) = alive.choose(&mut self.rng) {
             if self.chance(scenario.propose) {
                 self.propose(id);
@@ -61,11 +61,11 @@ impl World {
         }
         let ids: Vec<u64> = self.members.keys().copied().collect();
         for id in ids {
-            let down = self
+            let is_down = self
                 .members
                 .get(&id)
                 .is_some_and(|m| m.process.is_none() && !m.has_left);
-            if down && self.chance(5) {
+            if is_down && self.chance(5) {
                 self.boot(id);
             }
         }
@@ -113,48 +113,48 @@ impl World {
 
     pub(super) fn propose_sized(&mut self, id: u64, bytes: usize) -> u64 {
         self.next_id += 1;
-        let request = self.next_id;
+        let request_id = self.next_id;
         if let Some(process) = self.process(id) {
             let node = process.node.clone();
-            let mut data = request.to_be_bytes().to_vec();
+            let mut data = request_id.to_be_bytes().to_vec();
             data.resize(bytes, 0);
             process.propose(
-                request,
-                Box::pin(async move { node.propose(request, data.into()).await }),
+                request_id,
+                Box::pin(async move { node.propose(request_id, data.into()).await }),
             );
         }
-        request
+        request_id
     }
 
     /// Proposes a random configuration change. The state machines reject invalid ones.
     fn propose_random_change(&mut self, proposer: u64) {
         self.last_change_at = self.now;
         self.next_id += 1;
-        let request = self.next_id;
-        self.conf_change_ids.insert(request);
-        let newest = self.members.keys().max().copied().unwrap_or_default();
+        let request_id = self.next_id;
+        self.conf_change_ids.insert(request_id);
+        let highest_id = self.members.keys().max().copied().unwrap_or_default();
         let ids: Vec<u64> = self.members.keys().copied().collect();
         let node_id = ids.choose(&mut self.rng).copied().unwrap_or_default();
         let (change_type, node_id, context) = match self.rng.random_range(0..5) {
-            0 if newest < 7 => (3, newest + 1, "{}"),
-            1 if newest < 7 => (0, newest + 1, "{}"),
+            0 if highest_id < 7 => (3, highest_id + 1, "{}"),
+            1 if highest_id < 7 => (0, highest_id + 1, "{}"),
             2 => (2, node_id, "{}"),
-            3 => (0, newest, "promote"),
+            3 => (0, highest_id, "promote"),
             _ => (1, node_id, ""),
         };
-        self.propose_change(proposer, request, change_type, node_id, context);
+        self.propose_change(proposer, request_id, change_type, node_id, context);
     }
 
     pub(super) fn propose_change(
         &mut self,
         proposer: u64,
-        request: u64,
+        request_id: u64,
         change_type: i32,
         node_id: u64,
         context: &'static str,
     ) {
         let change = ConfChange {
-            id: request,
+            id: request_id,
             change_type,
             node_id,
             context: context.into(),
@@ -162,7 +162,7 @@ impl World {
         if let Some(process) = self.process(proposer) {
             let node = process.node.clone();
             process.propose(
-                request,
+                request_id,
                 Box::pin(async move { node.propose_conf_change(change).await }),
             );
         }

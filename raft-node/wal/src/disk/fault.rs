@@ -321,18 +321,20 @@ impl Disk for FaultDisk {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         let result = state.start_operation()?;
-        let (dir, old) = state.resolve_parent(from)?;
-        let (target, new) = state.resolve_parent(to)?;
+        let (dir, old_name) = state.resolve_parent(from)?;
+        let (target_dir, new_name) = state.resolve_parent(to)?;
         let inode = state.resolve(from)?;
         if result.is_err() && !state.random.flip_coin() {
             return result;
-        } else if dir == target {
-            state.dir(dir)?.change(NameChange::Rename(old, new));
+        } else if dir == target_dir {
+            state
+                .dir(dir)?
+                .change(NameChange::Rename(old_name, new_name));
             return result;
         }
         for (dir, change) in [
-            (target, NameChange::Set(new, inode)),
-            (dir, NameChange::Unset(old)),
+            (target_dir, NameChange::Set(new_name, inode)),
+            (dir, NameChange::Unset(old_name)),
         ] {
             let dir = state.dir(dir)?;
             dir.change(change);

@@ -160,8 +160,8 @@ impl DiskFile for RealFile {
     }
 
     fn identity(&self) -> io::Result<Option<(u64, u64)>> {
-        let file = retry_on_eintr(|| self.0.metadata())?;
-        Ok(Some((file.dev(), file.ino())))
+        let metadata = retry_on_eintr(|| self.0.metadata())?;
+        Ok(Some((metadata.dev(), metadata.ino())))
     }
 
     fn try_lock(&self) -> io::Result<bool> {

@@ -102,7 +102,7 @@ mod tests {
         disk.sync_dir(Path::new(".")).unwrap();
         assert_eq!(inner.operations(), before);
         assert!(disk.exists(path).unwrap());
-        let after = inner.kill();
-        assert_eq!(after.content(path).unwrap(), b"bytes");
+        let after_kill = inner.kill();
+        assert_eq!(after_kill.content(path).unwrap(), b"bytes");
     }
 }

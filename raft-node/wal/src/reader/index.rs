@@ -122,13 +122,13 @@ impl Index {
 
     /// Returns the size of the runs that contain the entries after `after`, up to `last`.
     pub(super) fn bytes_between(&self, after: u64, last: u64) -> u64 {
-        let before = |position| {
+        let bytes_before = |position| {
             self.runs
                 .get(position)
                 .map_or(self.bytes, |run| run.bytes_before)
         };
         let from = self.runs.partition_point(|run| run.last <= after);
         let to = self.runs.partition_point(|run| run.first <= last);
-        before(to).saturating_sub(before(from))
+        bytes_before(to).saturating_sub(bytes_before(from))
     }
 }

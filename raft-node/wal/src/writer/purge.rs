@@ -81,14 +81,15 @@ impl Wal {
         };
         let reserve = self.options.segment_bytes.saturating_mul(FREE_SEGMENTS_MIN);
         let has_free_space = (self.disk.free_bytes(&self.dir)).is_none_or(|free| free >= reserve);
-        let absent = first_needed(self.retention.absent.filter(|_| has_free_space));
-        let catching_up = first_needed(self.retention.catching_up.filter(|_| has_free_space));
+        let first_for_absent = first_needed(self.retention.absent.filter(|_| has_free_space));
+        let first_for_catching_up =
+            first_needed(self.retention.catching_up.filter(|_| has_free_space));
         let mut bytes: u64 = self.released.iter().map(|segment| segment.bytes).sum();
         let mut count = 0;
         for segment in &self.released {
-            let is_wanted = segment.is_recent || count >= absent;
+            let is_wanted = segment.is_recent || count >= first_for_absent;
             if (is_wanted && names.len() - count <= self.options.segments_max)
-                || (count >= catching_up && bytes <= self.retention.bytes_max)
+                || (count >= first_for_catching_up && bytes <= self.retention.bytes_max)
             {
                 break;
             }

@@ -75,7 +75,7 @@ impl Wal {
             match zero_fill(&*tail.file, self.offset, fill_end) {
                 // The file system was unable to preallocate this space.
                 Err(error) if is_full(&error) => {}
-                filled => filled.context("zero", &tail.path)?,
+                result => result.context("zero", &tail.path)?,
             }
             self.zeroed_to = fill_end;
             self.has_new_zeros = true;
@@ -97,9 +97,9 @@ impl Wal {
         if mem::take(&mut self.is_cut_due) {
             // If the disk is full, keep appending to the old segment, and write sync marks in the format that it
             // already uses.
-            let cut = self.cut();
-            self.failed |= cut.is_err();
-            cut?;
+            let cut_result = self.cut();
+            self.failed |= cut_result.is_err();
+            cut_result?;
         }
         let bytes = (bytes + MARK_BYTES) as u64;
         if self.offset.saturating_add(bytes) <= self.capacity {
@@ -145,7 +145,7 @@ impl Wal {
             .allocate(size.next_multiple_of(frame::LENGTH_BYTES as u64))
         {
             Err(error) if is_full(&error) => Ok(false),
-            grown => Ok(grown
+            result => Ok(result
                 .map(|()| true)
                 .context("reserve space for", &tail.path)?),
         }
@@ -188,7 +188,7 @@ impl Wal {
         }
         let spare = match self.preparer.take(size) {
             Err(error) if is_full(&error.source) => return Ok(false),
-            taken => taken?,
+            result => result?,
         };
         let temp_path = spare.path;
         let file = spare.file;

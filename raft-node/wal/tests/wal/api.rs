@@ -1,4 +1,4 @@
-//! The write-ahead log through its public API.
+//! Tests of the write-ahead log's public API.
 
 use std::{fs, io, os::unix::fs::PermissionsExt, path::Path, sync::Arc};
 
@@ -30,8 +30,8 @@ fn a_new_log_is_empty_and_starts_with_the_snapshot_at_zero() {
 
 #[test]
 fn synced_records_are_found_after_a_crash() {
-    let (disk, shared) = memory_disk();
-    let mut wal = create(&shared, 4096).expect("create");
+    let (disk, dyn_disk) = memory_disk();
+    let mut wal = create(&dyn_disk, 4096).expect("create");
     wal.append(Some(&state(1, 2, 0)), &entries(1, 1..=3, 10))
         .expect("append");
     wal.sync().expect("sync");
@@ -83,8 +83,8 @@ fn invalid_appends_are_rejected_and_the_log_still_works() {
 
 #[test]
 fn a_full_segment_is_followed_by_a_new_one() {
-    let (disk, shared) = memory_disk();
-    let mut wal = create(&shared, 4096).expect("create");
+    let (disk, dyn_disk) = memory_disk();
+    let mut wal = create(&dyn_disk, 4096).expect("create");
     for index in 1..=40 {
         wal.append(
             Some(&state(1, 1, index - 1)),
@@ -93,7 +93,7 @@ fn a_full_segment_is_followed_by_a_new_one() {
         .expect("append");
     }
     wal.sync().expect("sync");
-    let segments = file_names(&shared);
+    let segments = file_names(&dyn_disk);
     assert_eq!(segments.len(), 4, "{segments:?}");
     assert_eq!(segments[0], "0000000000000000-0000000000000000.wal");
     assert!(segments[1].starts_with("0000000000000001-"));
@@ -107,13 +107,13 @@ fn a_full_segment_is_followed_by_a_new_one() {
     );
     assert_eq!(sizes[3], 4096, "prepared in full");
     drop(wal);
-    let (mut wal, replay) = open(&shared, 4096).expect("open");
+    let (mut wal, replay) = open(&dyn_disk, 4096).expect("open");
     assert_eq!(replay.entries, entries(1, 1..=40, 300));
     assert_eq!(replay.hard_state, state(1, 1, 39));
     // Replays only the entries after the snapshot, from the segment that contains it.
     wal.save_snapshot(&snapshot(30, 1)).expect("save");
     wal.close().expect("close");
-    let (wal, replay) = open(&shared, 4096).expect("open");
+    let (wal, replay) = open(&dyn_disk, 4096).expect("open");
     assert_eq!(replay.entries, entries(1, 31..=40, 300));
     assert_eq!(wal.last_index(), 40);
     assert_eq!(replay.snapshots, [snapshot(30, 1)]);
@@ -136,11 +136,11 @@ fn a_batch_larger_than_a_segment_makes_a_larger_segment() {
 fn released_segments_are_removed_when_there_are_too_many() {
     let (_, disk) = memory_disk();
     create(&disk, 4096).expect("create").close().expect("close");
-    let limited = WalOptions {
+    let limited_options = WalOptions {
         segments_max: 2,
         ..options(4096)
     };
-    let (mut wal, _) = Wal::open(disk.clone(), dir(), None, limited.clone()).expect("open");
+    let (mut wal, _) = Wal::open(disk.clone(), dir(), None, limited_options.clone()).expect("open");
     for index in 1..=60 {
         wal.append(Some(&state(1, 1, index)), &entries(1, index..=index, 300))
             .expect("append");
@@ -153,7 +153,7 @@ fn released_segments_are_removed_when_there_are_too_many() {
     assert_eq!(remaining.len(), 2, "{remaining:?}");
     wal.close().expect("close");
     assert!(matches!(
-        Wal::open(disk.clone(), dir(), None, limited.clone()),
+        Wal::open(disk.clone(), dir(), None, limited_options.clone()),
         Err(WalError::SegmentNotFound { .. })
     ));
     assert_eq!(
@@ -222,8 +222,8 @@ fn a_received_snapshot_replaces_a_conflicting_log() {
 #[test]
 fn after_a_failed_write_or_sync_every_call_fails() {
     for (operation_offset, kind) in [(1, io::ErrorKind::StorageFull), (2, io::ErrorKind::Other)] {
-        let (disk, shared) = memory_disk();
-        let mut wal = create(&shared, 4096).expect("create");
+        let (disk, dyn_disk) = memory_disk();
+        let mut wal = create(&dyn_disk, 4096).expect("create");
         disk.plan(Plan {
             fail_at: Some((disk.operations() + operation_offset, kind)),
             ..Plan::default()
@@ -247,12 +247,12 @@ fn after_a_failed_write_or_sync_every_call_fails() {
 #[test]
 fn a_failed_segment_preallocation_is_retried_when_needed() {
     for is_full_at_cut in [false, true] {
-        let (disk, shared) = memory_disk();
-        create(&shared, 4096)
+        let (disk, dyn_disk) = memory_disk();
+        create(&dyn_disk, 4096)
             .expect("create")
             .close()
             .expect("close");
-        let background = WalOptions {
+        let background_options = WalOptions {
             prepare: Prepare::Background,
             ..options(4096)
         };
@@ -264,7 +264,8 @@ fn a_failed_segment_preallocation_is_retried_when_needed() {
             });
             operation
         };
-        let (mut wal, _) = Wal::open(shared.clone(), dir(), None, background).expect("open");
+        let (mut wal, _) =
+            Wal::open(dyn_disk.clone(), dir(), None, background_options).expect("open");
         // Appending an entry that fills half of the segment takes one disk operation. The next operation is the
         // background thread creating the next segment.
         let failing_operation = fail_as_full_after(2);
@@ -283,7 +284,7 @@ fn a_failed_segment_preallocation_is_retried_when_needed() {
         wal.append(None, &entries(1, 2..=2, 3000))
             .expect("there is space again");
         wal.close().expect("close");
-        let (_, replay) = open(&shared, 4096).expect("open");
+        let (_, replay) = open(&dyn_disk, 4096).expect("open");
         assert_eq!(replay.entries.len(), 2);
     }
 }
@@ -295,14 +296,15 @@ fn the_real_disk_locks_files_and_sets_their_modes() {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     disk.create_dir(&temp_dir.path().join("member"))
         .expect("create");
-    let background = WalOptions {
+    let background_options = WalOptions {
         prepare: Prepare::Background,
         segments_max: 3,
         ..options(256 << 10)
     };
-    let mut wal = Wal::create(disk.clone(), &dir, METADATA, background.clone()).expect("create");
+    let mut wal =
+        Wal::create(disk.clone(), &dir, METADATA, background_options.clone()).expect("create");
     assert!(matches!(
-        Wal::open(disk.clone(), &dir, None, background.clone()),
+        Wal::open(disk.clone(), &dir, None, background_options.clone()),
         Err(WalError::Locked { .. })
     ));
     let mode = |path: &Path| fs::metadata(path).expect("metadata").permissions().mode() & 0o777;
@@ -330,10 +332,15 @@ fn the_real_disk_locks_files_and_sets_their_modes() {
     for name in &names {
         assert_eq!(mode(&dir.join(name)), 0o600);
     }
-    let (wal, replay) =
-        Wal::open(disk.clone(), &dir, Some(snapshot(790, 1)), background).expect("open");
-    let all: Vec<_> = (0..200).flat_map(batch).collect();
-    assert_eq!(replay.entries, all[790..]);
+    let (wal, replay) = Wal::open(
+        disk.clone(),
+        &dir,
+        Some(snapshot(790, 1)),
+        background_options,
+    )
+    .expect("open");
+    let all_entries: Vec<_> = (0..200).flat_map(batch).collect();
+    assert_eq!(replay.entries, all_entries[790..]);
     drop(wal);
     assert!(
         disk.list(&dir)
@@ -345,19 +352,19 @@ fn the_real_disk_locks_files_and_sets_their_modes() {
 
 #[test]
 fn a_log_is_not_created_over_other_files() {
-    let (disk, shared) = memory_disk();
+    let (disk, dyn_disk) = memory_disk();
     disk.create_dir(dir()).expect("create");
     disk.set_content(&wal_path("0.tmp"), b"half")
         .expect("write");
     disk.set_content(&wal_path("0.wal.broken"), b"evidence")
         .expect("write");
     assert!(matches!(
-        create(&shared, 4096),
+        create(&dyn_disk, 4096),
         Err(WalError::Exists { .. })
     ));
     disk.remove(&wal_path("0.wal.broken")).expect("remove");
-    create(&shared, 4096).expect("create");
-    assert_eq!(file_names(&shared).len(), 1);
+    create(&dyn_disk, 4096).expect("create");
+    assert_eq!(file_names(&dyn_disk).len(), 1);
 }
 
 #[test]
@@ -369,9 +376,9 @@ fn a_log_is_created_inside_a_mount_point_or_a_linked_directory() {
     fs::create_dir_all(volume.join("lost+found")).expect("create");
     symlink(&volume, &link).expect("link");
     let inode = || fs::metadata(&volume).expect("metadata").ino();
-    let before = inode();
+    let inode_before = inode();
     Wal::create(Arc::new(RealDisk), &link, METADATA, options(4096)).expect("create");
-    assert!(link.is_symlink() && inode() == before);
+    assert!(link.is_symlink() && inode() == inode_before);
     let names = RealDisk.list(&volume).expect("list");
     assert_eq!(
         names,
@@ -382,7 +389,7 @@ fn a_log_is_created_inside_a_mount_point_or_a_linked_directory() {
 /// On NFS, flock is a record lock too, and the two kinds exclude each other.
 #[cfg(target_os = "linux")]
 #[test]
-fn a_segment_has_a_record_lock_and_no_other() {
+fn a_segment_is_locked_with_a_record_lock_and_not_with_flock() {
     use rustix::fs::{FlockOperation::NonBlockingLockExclusive, fcntl_lock, flock};
     let temp_dir = tempfile::tempdir().expect("tempdir");
     let _wal =
@@ -398,20 +405,20 @@ fn a_segment_has_a_record_lock_and_no_other() {
 }
 
 #[test]
-fn leftovers_of_a_crash_are_removed() {
-    let (disk, shared) = memory_disk();
+fn temporary_files_left_by_a_crash_are_removed() {
+    let (disk, dyn_disk) = memory_disk();
     disk.create_dir(Path::new("member")).expect("create");
     disk.create_dir(Path::new("member/wal.tmp"))
         .expect("create");
-    create(&shared, 4096)
+    create(&dyn_disk, 4096)
         .expect("create")
         .close()
         .expect("close");
     for name in ["0000000000000001.tmp", "0.tmp", "kept.txt"] {
         disk.set_content(&wal_path(name), b"half").expect("write");
     }
-    open(&shared, 4096).expect("open");
-    let remaining = file_names(&shared);
+    open(&dyn_disk, 4096).expect("open");
+    let remaining = file_names(&dyn_disk);
     assert_eq!(
         remaining,
         ["0000000000000000-0000000000000000.wal", "kept.txt"]

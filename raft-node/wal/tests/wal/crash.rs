@@ -1,5 +1,5 @@
-//! Random operations on a disk that loses power and fails. No acknowledged record is lost, and the log can always be
-//! opened after a crash.
+//! Runs random operations on a disk that loses power and fails. Checks that no acknowledged record is lost, and that
+//! the log can always be opened after a crash.
 
 use std::{io, path::Path, sync::Arc};
 
@@ -173,15 +173,16 @@ impl Run {
             Ok(mut snapshots) => snapshots.pop(),
             Err(error) => return Ok(Err(error)),
         };
-        let verified = wal::verify(&**disk, dir(), start.clone()).map_err(|e| e.to_string())?;
+        let verified_state =
+            wal::verify(&**disk, dir(), start.clone()).map_err(|e| e.to_string())?;
         let (wal, replay) =
             match Wal::open(disk.clone(), dir(), start.clone(), self.options.clone()) {
                 Ok(opened) => opened,
                 Err(error) => return Ok(Err(error)),
             };
         self.created = true;
-        if replay.metadata != METADATA || verified != replay.hard_state {
-            return Err(format!("{replay:?} but verified {verified:?}"));
+        if replay.metadata != METADATA || verified_state != replay.hard_state {
+            return Err(format!("{replay:?} but verified {verified_state:?}"));
         }
         coverage.repaired += u32::from(replay.repaired.is_some());
         let acknowledged = self.model.acknowledged;
@@ -237,19 +238,19 @@ impl Run {
     /// Appends new entries or replaces uncommitted ones, with or without a hard state.
     fn append(&mut self, wal: &mut Wal) -> Result<(), WalError> {
         let current = self.model.log_state();
-        let last = current.last_index();
+        let last_index = current.last_index();
         let mut term = current.last_term().max(1);
-        let mut from = last + 1;
+        let mut first_index = last_index + 1;
         let floor = current.hard_state.commit.max(current.start.index);
-        if last > floor && self.rng.random_bool(0.15) {
-            from = self.rng.random_range(floor + 1..=last);
+        if last_index > floor && self.rng.random_bool(0.15) {
+            first_index = self.rng.random_range(floor + 1..=last_index);
             term += 1;
         }
         let count = self.rng.random_range(0..5u64);
-        let entries: Vec<_> = (from..from + count)
+        let entries: Vec<_> = (first_index..first_index + count)
             .map(|index| entry(term, index, self.payload()))
             .collect();
-        let new_last_index = entries.last().map_or(last, |e: &Entry| e.index);
+        let new_last_index = entries.last().map_or(last_index, |e: &Entry| e.index);
         let hard_state = self.rng.random_bool(0.6).then(|| HardState {
             term,
             vote: self.rng.random_range(0..4),
@@ -279,27 +280,30 @@ impl Run {
 
     fn take_snapshot(&mut self, wal: &mut Wal, coverage: &mut Coverage) -> Result<(), WalError> {
         let current = self.model.log_state();
-        let committed = current
+        let committed_count = current
             .entries
             .iter()
             .filter(|e| e.index <= current.hard_state.commit)
             .count();
-        if committed == 0 {
+        if committed_count == 0 {
             return Ok(());
         }
-        let snapshot_entry = &current.entries[self.rng.random_range(0..committed)];
-        let taken = snapshot(snapshot_entry.index, snapshot_entry.term);
-        self.model.save_snapshot(&taken, Origin::Taken);
-        wal.save_snapshot(&taken)?;
+        let snapshot_entry = &current.entries[self.rng.random_range(0..committed_count)];
+        let local_snapshot = snapshot(snapshot_entry.index, snapshot_entry.term);
+        self.model.save_snapshot(&local_snapshot, Origin::Taken);
+        wal.save_snapshot(&local_snapshot)?;
         coverage.snapshots += 1;
-        self.sync_and_release(wal, taken.index)
+        self.sync_and_release(wal, local_snapshot.index)
     }
 
     /// Receives a snapshot from the leader that is either ahead of the log or replaces conflicting entries.
     fn receive_snapshot(&mut self, wal: &mut Wal, coverage: &mut Coverage) -> Result<(), WalError> {
         let current = self.model.log_state();
-        let last = current.last_index();
-        let index = self.rng.random_range(current.hard_state.commit..=last + 50) + 1;
+        let last_index = current.last_index();
+        let index = self
+            .rng
+            .random_range(current.hard_state.commit..=last_index + 50)
+            + 1;
         let received = snapshot(index, current.last_term() + 1);
         self.receive(wal, &received, coverage)
     }
@@ -312,12 +316,12 @@ impl Run {
     ) -> Result<(), WalError> {
         let term = received.term;
         let index = received.index;
-        let following = [entry(term, index + 1, self.payload())];
+        let next_entries = [entry(term, index + 1, self.payload())];
         let hard_state = state(term, 0, index + 1);
         self.model.save_snapshot(received, Origin::Received);
         wal.save_snapshot(received)?;
-        self.model.append(Some(&hard_state), &following);
-        wal.append(Some(&hard_state), &following)?;
+        self.model.append(Some(&hard_state), &next_entries);
+        wal.append(Some(&hard_state), &next_entries)?;
         coverage.received += 1;
         self.sync_and_release(wal, index)
     }

@@ -1,4 +1,4 @@
-//! The log and the snapshot files through the public API.
+//! Tests of the WAL and the snapshot files through the public API.
 
 mod api;
 mod corruption;

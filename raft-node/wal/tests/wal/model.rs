@@ -1,4 +1,4 @@
-//! Any sequence of calls, restarts and crashes gives the same log as the model.
+//! Checks that any sequence of calls, restarts and crashes produces the same log as the model.
 
 use std::sync::Arc;
 
@@ -45,8 +45,8 @@ proptest! {
     fn any_sequence_of_operations_matches_the_model(actions in actions(), seed: u64, small_segments: bool) {
         let segment_bytes = if small_segments { 1024 } else { 4096 };
         let mut disk = FaultDisk::new(seed);
-        let mut shared: Arc<dyn Disk> = Arc::new(disk.clone());
-        let mut wal = create(&shared, segment_bytes).expect("create");
+        let mut dyn_disk: Arc<dyn Disk> = Arc::new(disk.clone());
+        let mut wal = create(&dyn_disk, segment_bytes).expect("create");
         let mut model = Model::default();
         let mut term = 1;
         for action in actions {
@@ -54,11 +54,11 @@ proptest! {
             match action {
                 Action::Append { rewind, count, len, commit } => {
                     let floor = current.hard_state.commit.max(current.start.index);
-                    let from = (current.last_index() + 1).saturating_sub(rewind).max(floor + 1);
-                    term += u64::from(from <= current.last_index());
-                    let batch = if count == 0 { vec![] } else { entries(term, from..=from + count - 1, len) };
-                    let last = batch.last().map_or(current.last_index(), |e| e.index);
-                    let hard_state = commit.then(|| state(term, 1, last.max(current.hard_state.commit)));
+                    let first_index = (current.last_index() + 1).saturating_sub(rewind).max(floor + 1);
+                    term += u64::from(first_index <= current.last_index());
+                    let batch = if count == 0 { vec![] } else { entries(term, first_index..=first_index + count - 1, len) };
+                    let last_index = batch.last().map_or(current.last_index(), |e| e.index);
+                    let hard_state = commit.then(|| state(term, 1, last_index.max(current.hard_state.commit)));
                     wal.append(hard_state.as_ref(), &batch).expect("append");
                     model.append(hard_state.as_ref(), &batch);
                 }
@@ -69,9 +69,9 @@ proptest! {
                 Action::Snapshot { rewind } => {
                     let index = current.hard_state.commit.saturating_sub(rewind);
                     if let Some(entry) = current.entries.iter().find(|e| e.index == index) {
-                        let taken = snapshot(index, entry.term);
-                        wal.save_snapshot(&taken).expect("save");
-                        model.save_snapshot(&taken, Origin::Taken);
+                        let local_snapshot = snapshot(index, entry.term);
+                        wal.save_snapshot(&local_snapshot).expect("save");
+                        model.save_snapshot(&local_snapshot, Origin::Taken);
                         wal.sync().expect("sync");
                         model.acknowledge();
                         wal.release_to(index).expect("release");
@@ -81,14 +81,14 @@ proptest! {
                     if crash {
                         drop(wal);
                         disk = disk.crash();
-                        shared = Arc::new(disk.clone());
+                        dyn_disk = Arc::new(disk.clone());
                     } else {
                         wal.close().expect("close");
                         model.acknowledge();
                     }
-                    let start = wal::snapshots(&*shared, dir()).expect("snapshots").pop();
+                    let start = wal::snapshots(&*dyn_disk, dir()).expect("snapshots").pop();
                     let replay;
-                    (wal, replay) = Wal::open(shared.clone(), dir(), start.clone(), options(segment_bytes)).expect("open");
+                    (wal, replay) = Wal::open(dyn_disk.clone(), dir(), start.clone(), options(segment_bytes)).expect("open");
                     model.restart(&LogState::from_replay(start, &replay)).map_err(TestCaseError::fail)?;
                 }
             }

@@ -1,4 +1,5 @@
-//! Reading and retaining entries for followers: whatever happened to a WAL, a reader returns committed entries or fails.
+//! Tests of reading and retaining entries for followers. Whatever happened to a WAL, a reader either returns committed
+//! entries or fails.
 
 use std::sync::Arc;
 
@@ -71,9 +72,9 @@ impl Member {
         let last_retained = self.last_index().saturating_sub(replaced).max(self.commit);
         self.term += u64::from(replaced > 0);
         self.log.truncate(last_retained as usize + 1);
-        let new = (last_retained + 1..=last_retained + count)
+        let new_entries = (last_retained + 1..=last_retained + count)
             .map(|index| entry(self.term, index, vec![self.term as u8; bytes]));
-        self.log.extend(new);
+        self.log.extend(new_entries);
         self.log[last_retained as usize + 1..].to_vec()
     }
 
@@ -105,7 +106,7 @@ impl Member {
         self.take_snapshot();
     }
 
-    /// Loses power and restarts.
+    /// Simulates a power loss and reopens the WAL.
     fn restart(&mut self) {
         self.disk = self.disk.crash();
         let start = wal::snapshots(&self.disk, dir()).unwrap().pop();
@@ -140,15 +141,15 @@ impl Member {
         names
     }
 
-    /// Returns an index after which the WAL certainly has all entries.
+    /// Returns an index after which the WAL is guaranteed to contain all entries.
     fn complete_after(&self) -> u64 {
-        let number = |digits| u64::from_str_radix(digits, 16).unwrap();
+        let parse_hex = |digits| u64::from_str_radix(digits, 16).unwrap();
         let names = self.segments();
         // A power loss can undo some removals and not others.
         let gap = names
             .windows(2)
-            .rposition(|pair| number(&pair[0][..16]) + 1 != number(&pair[1][..16]));
-        number(&names[gap.map_or(0, |position| position + 1)][17..33]).max(self.received_index)
+            .rposition(|pair| parse_hex(&pair[0][..16]) + 1 != parse_hex(&pair[1][..16]));
+        parse_hex(&names[gap.map_or(0, |position| position + 1)][17..33]).max(self.received_index)
     }
 
     fn query(&self, start: Start) -> Query {
@@ -232,8 +233,8 @@ proptest! {
             let is_complete = member.expected_start(&start) >= member.complete_after();
             let mut query = Query { anchor: member.position(anchor), ..member.query(start) };
             for reader in [&mut Reader::new(CHUNK_BYTES), &mut reused_reader] {
-                let read = member.read(reader, &query);
-                prop_assert!(read.is_ok() || !is_complete, "{query:?}: {read:?}");
+                let result = member.read(reader, &query);
+                prop_assert!(result.is_ok() || !is_complete, "{query:?}: {result:?}");
             }
             query.anchor.1 += 1;
             prop_assert!(member.read(&mut Reader::new(CHUNK_BYTES), &query).is_err(), "the anchor is from another log");
@@ -264,18 +265,18 @@ proptest! {
                 member.take_snapshot();
             }
             let all_segments = unpurged.segments();
-            let needed = |index: Option<u64>| index.map_or(1, |index| {
+            let segments_needed = |index: Option<u64>| index.map_or(1, |index| {
                 1 + all_segments.iter().filter(|name| u64::from_str_radix(&name[17..33], 16).unwrap() > index).count()
             });
             let released_bytes = |count: usize| -> u64 {
                 let names = all_segments[all_segments.len() - count..all_segments.len() - 1].iter();
                 names.map(|name| unpurged.disk.content(&wal_path(name)).unwrap().len() as u64).sum()
             };
-            let within_byte_limit = (1..=needed(catching_up)).rfind(|count| released_bytes(*count) <= bytes_max).unwrap();
-            let retained = within_byte_limit.max(needed(absent).min(segments_max));
+            let within_byte_limit = (1..=segments_needed(catching_up)).rfind(|count| released_bytes(*count) <= bytes_max).unwrap();
+            let retained = within_byte_limit.max(segments_needed(absent).min(segments_max));
             prop_assert_eq!(&member.segments()[..], &all_segments[all_segments.len() - retained..]);
             for index in absent.into_iter().chain(catching_up) {
-                prop_assert_eq!(member.can_read_all(index), needed(Some(index)) <= retained);
+                prop_assert_eq!(member.can_read_all(index), segments_needed(Some(index)) <= retained);
             }
         }
         member.wal.retain(Retention::default()).unwrap();
@@ -381,6 +382,6 @@ fn too_large_is_detected_from_segment_sizes_without_a_scan() {
     );
     // A single call could not scan this much data.
     query.total_bytes_max = 18 << 20;
-    let read = Reader::new(CHUNK_BYTES).read(&member.disk, dir(), &query);
-    assert!(matches!(read, Err(Unavailable::TooLarge)));
+    let result = Reader::new(CHUNK_BYTES).read(&member.disk, dir(), &query);
+    assert!(matches!(result, Err(Unavailable::TooLarge)));
 }

@@ -131,7 +131,7 @@ fn a_snapshot_file_is_saved_atomically() {
     let records = [recorded(5, 1), recorded(9, 2)];
     let old = snapshot(5, 1, "old");
     let new = snapshot(9, 2, &"new".repeat(700));
-    let mut found_new = 0;
+    let mut new_snapshot_count = 0;
     for seed in 0..600 {
         let disk = FaultDisk::new(seed);
         disk.create_dir(Path::new("snap")).expect("create");
@@ -156,9 +156,12 @@ fn a_snapshot_file_is_saved_atomically() {
         restarted.remove_temporaries().expect("clean");
         let found = load_newest(&restarted, &records).expect("one");
         assert!(found == new || found == old && !saved, "seed {seed}");
-        found_new += u32::from(found == new);
+        new_snapshot_count += u32::from(found == new);
     }
-    assert!((50..550).contains(&found_new), "{found_new}");
+    assert!(
+        (50..550).contains(&new_snapshot_count),
+        "{new_snapshot_count}"
+    );
 }
 
 #[test]

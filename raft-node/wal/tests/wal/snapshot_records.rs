@@ -1,4 +1,4 @@
-//! Which snapshot records recovery may start from.
+//! Tests of which snapshot records recovery may start from.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::support::{create, dir, entries, memory_disk, open, snapshot, state};
 const FIRST_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
 
 /// Returns a log that has lost the hard state after the record of snapshot 5, and has then received entries up to 6.
-fn with_abandoned_record() -> FaultDisk {
+fn disk_with_abandoned_record() -> FaultDisk {
     let (fault_disk, disk) = memory_disk();
     let mut wal = create(&disk, 4096).expect("create");
     for index in 1..=2 {
@@ -38,14 +38,14 @@ fn with_abandoned_record() -> FaultDisk {
 
 #[test]
 fn an_abandoned_snapshot_record_is_not_used() {
-    let disk = with_abandoned_record();
+    let disk = disk_with_abandoned_record();
     let usable = wal::snapshots(&disk, dir()).expect("snapshots");
     assert_eq!(usable, [snapshot(0, 0)]);
 }
 
 #[test]
 fn an_abandoned_record_is_used_if_the_log_cannot_be_replayed_without_it() {
-    let disk = with_abandoned_record();
+    let disk = disk_with_abandoned_record();
     disk.remove(&dir().join(FIRST_SEGMENT)).expect("remove");
     let usable = wal::snapshots(&disk, dir()).expect("snapshots");
     assert_eq!(usable, [snapshot(5, 1)]);

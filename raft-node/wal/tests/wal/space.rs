@@ -23,18 +23,18 @@ fn fill_disk(wal: &mut Wal, last: u64) -> u64 {
 
 #[test]
 fn a_log_uses_smaller_segments_on_low_space_and_resumes_when_space_is_freed() {
-    let (disk, shared) = memory_disk();
-    let mut wal = create(&shared, 8 * MIB).expect("create");
+    let (disk, shared_disk) = memory_disk();
+    let mut wal = create(&shared_disk, 8 * MIB).expect("create");
     disk.set_capacity(Some(13 * MIB));
     let last = fill_disk(&mut wal, 0);
     // A segment of 8 MiB does not fit into the remaining 5 MiB.
-    let segments = file_names(&shared).len();
+    let segments = file_names(&shared_disk).len();
     assert!(segments > 2 && last > 100, "{segments} segments, {last}");
     assert_eq!(fill_disk(&mut wal, last), last, "still full");
 
     // Opening the log needs no free space.
     drop(wal);
-    let (mut wal, replay) = open(&shared, 8 * MIB).expect("open");
+    let (mut wal, replay) = open(&shared_disk, 8 * MIB).expect("open");
     assert_eq!(replay.entries, entries(1, 1..=last, 100_000));
     assert_eq!(fill_disk(&mut wal, last), last);
 
@@ -42,14 +42,14 @@ fn a_log_uses_smaller_segments_on_low_space_and_resumes_when_space_is_freed() {
     let new_last = fill_disk(&mut wal, last);
     assert!(new_last > last + 100, "{new_last}");
     drop(wal);
-    let (_, replay) = open(&shared, 8 * MIB).expect("open");
+    let (_, replay) = open(&shared_disk, 8 * MIB).expect("open");
     assert_eq!(replay.entries, entries(1, 1..=new_last, 100_000));
 }
 
 #[test]
 fn a_batch_larger_than_a_segment_waits_for_space_and_corrupts_nothing() {
-    let (disk, shared) = memory_disk();
-    let mut wal = create(&shared, MIB).expect("create");
+    let (disk, shared_disk) = memory_disk();
+    let mut wal = create(&shared_disk, MIB).expect("create");
     disk.set_capacity(Some(3 * MIB));
     let batch = entries(1, 1..=4, 1_000_000);
     for _ in 0..3 {
@@ -59,17 +59,17 @@ fn a_batch_larger_than_a_segment_waits_for_space_and_corrupts_nothing() {
     disk.set_capacity(None);
     wal.append(None, &batch).expect("append");
     wal.close().expect("close");
-    let (_, replay) = open(&shared, MIB).expect("open");
+    let (_, replay) = open(&shared_disk, MIB).expect("open");
     assert_eq!(replay.entries, batch);
 }
 
 #[test]
 fn a_grown_segment_is_aligned_to_a_frame_boundary() {
     for len in 2000..2008 {
-        let (disk, shared) = memory_disk();
-        let mut wal = create(&shared, 1024).expect("create");
+        let (disk, shared_disk) = memory_disk();
+        let mut wal = create(&shared_disk, 1024).expect("create");
         wal.append(None, &entries(1, 1..=1, len)).expect("append");
-        let last = file_names(&shared).pop().expect("a segment");
+        let last = file_names(&shared_disk).pop().expect("a segment");
         let size = disk.content(&dir().join(last)).expect("content").len();
         assert!(size > len && size.is_multiple_of(8), "{size} for {len}");
     }
@@ -77,23 +77,23 @@ fn a_grown_segment_is_aligned_to_a_frame_boundary() {
 
 #[test]
 fn small_entries_are_accepted_when_no_new_segment_fits() {
-    let (disk, shared) = memory_disk();
-    let mut wal = create(&shared, MIB).expect("create");
+    let (disk, shared_disk) = memory_disk();
+    let mut wal = create(&shared_disk, MIB).expect("create");
     disk.set_capacity(Some(MIB + 300_000));
     let last = fill_disk(&mut wal, 0);
-    assert_eq!((last, file_names(&shared).len()), (13, 1));
+    assert_eq!((last, file_names(&shared_disk).len()), (13, 1));
     wal.append(None, &entries(1, 14..=14, 100)).expect("append");
 }
 
 #[test]
 fn released_segments_are_removed_on_a_full_disk() {
-    let (disk, shared) = memory_disk();
+    let (disk, shared_disk) = memory_disk();
     disk.set_capacity(Some(4 * MIB));
     let retaining_options = WalOptions {
         segments_max: 5,
         ..options(MIB)
     };
-    let mut wal = Wal::create(shared, dir(), METADATA, retaining_options).expect("create");
+    let mut wal = Wal::create(shared_disk, dir(), METADATA, retaining_options).expect("create");
     wal.append(None, &entries(1, 1..=10, 100_000))
         .expect("append");
     wal.append(None, &entries(1, 11..=20, 100_000))

@@ -162,18 +162,18 @@ impl Model {
     /// Checks what a restart found: all acknowledged records, and possibly some of the later ones, in order. All of
     /// it is durable from now on.
     pub(crate) fn restart(&mut self, recovered: &LogState) -> Result<(), String> {
-        let survived = (self.acknowledged..=self.records.len())
+        let surviving_count = (self.acknowledged..=self.records.len())
             .rev()
             .find(|n| replay_records(&self.records[..*n]) == *recovered);
-        let Some(survived) = survived else {
+        let Some(surviving_count) = surviving_count else {
             return Err(format!(
                 "found {recovered:?}\nwhich is none of the states from {:?}\nto {:?}",
                 replay_records(&self.records[..self.acknowledged]),
                 self.log_state()
             ));
         };
-        self.records.truncate(survived);
-        self.acknowledged = survived;
+        self.records.truncate(surviving_count);
+        self.acknowledged = surviving_count;
         Ok(())
     }
 }

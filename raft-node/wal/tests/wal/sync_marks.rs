@@ -52,9 +52,9 @@ fn replay(content: &[u8]) -> Result<Replay, WalError> {
 /// the next sector.
 fn torn_variants(content: &[u8], from: usize) -> [Vec<u8>; 2] {
     let next = (from + 1).next_multiple_of(SECTOR);
-    [from..next, next..next + SECTOR].map(|lost| {
+    [from..next, next..next + SECTOR].map(|lost_range| {
         let mut torn = content.to_vec();
-        torn[lost].fill(0);
+        torn[lost_range].fill(0);
         torn
     })
 }
@@ -65,18 +65,18 @@ fn value_containing(inner: &[u8], shift: usize) -> Vec<u8> {
 }
 
 #[test]
-fn a_torn_value_with_marks_or_a_copy_of_a_log_is_a_torn_write() {
-    let (foreign_disk, shared) = memory_disk();
-    drop(synced_log(&shared, 30));
-    let foreign = foreign_disk.content(&first_segment()).expect("content");
+fn marks_embedded_in_a_torn_value_are_not_mistaken_for_sync_marks() {
+    let (foreign_disk, shared_disk) = memory_disk();
+    drop(synced_log(&shared_disk, 30));
+    let foreign_wal = foreign_disk.content(&first_segment()).expect("content");
     for (kind, shift) in (0..4).flat_map(|kind| (0..8).map(move |shift| (kind, shift))) {
-        let (disk, shared) = memory_disk();
-        let mut wal = synced_log(&shared, 20);
-        let local = disk.content(&first_segment()).expect("content");
-        let from = used_len(&local);
+        let (disk, shared_disk) = memory_disk();
+        let mut wal = synced_log(&shared_disk, 20);
+        let local_wal = disk.content(&first_segment()).expect("content");
+        let from = used_len(&local_wal);
         let inner = [
-            &local[..from],
-            &foreign[..used_len(&foreign)],
+            &local_wal[..from],
+            &foreign_wal[..used_len(&foreign_wal)],
             ETCD_WAL,
             &UNTAGGED_MARK,
         ][kind];
@@ -92,11 +92,11 @@ fn a_torn_value_with_marks_or_a_copy_of_a_log_is_a_torn_write() {
 }
 
 #[test]
-fn a_write_that_is_torn_within_its_mark_is_a_torn_write() {
+fn a_write_torn_inside_its_sync_mark_is_discarded() {
     // With some of these lengths, a sector boundary falls after the first or the second word of the mark.
     for len in (0..SECTOR).step_by(8) {
-        let (disk, shared) = memory_disk();
-        let mut wal = create(&shared, 4096).expect("create");
+        let (disk, shared_disk) = memory_disk();
+        let mut wal = create(&shared_disk, 4096).expect("create");
         wal.append(None, &entries(1, 1..=1, len)).expect("append");
         wal.sync().expect("sync");
         let from = used_len(&disk.content(&first_segment()).expect("content"));
@@ -143,8 +143,8 @@ fn without_tags(mut content: &[u8], has_marks: bool) -> (Vec<u8>, usize) {
 
 #[test]
 fn unmarked_records_are_salvaged_after_a_hole_below_the_applied_index() {
-    let (disk, shared) = memory_disk();
-    drop(synced_log(&shared, 40));
+    let (disk, shared_disk) = memory_disk();
+    drop(synced_log(&shared_disk, 40));
     let node_bin_wal = disk.content(&first_segment()).expect("content");
     // A header written by node-bin, including its key, followed by records written by etcd.
     let (etcd_wal, _) = without_tags(&node_bin_wal, false);
@@ -159,8 +159,8 @@ fn unmarked_records_are_salvaged_after_a_hole_below_the_applied_index() {
 
 /// A segment whose last entry has marks in its value.
 fn untagged_log(has_marks: bool, shift: usize) -> (Vec<u8>, usize) {
-    let (disk, shared) = memory_disk();
-    let mut wal = synced_log(&shared, 20);
+    let (disk, shared_disk) = memory_disk();
+    let mut wal = synced_log(&shared_disk, 20);
     wal.append(
         None,
         &[entry(1, 21, value_containing(&UNTAGGED_MARK, shift))],
@@ -169,8 +169,8 @@ fn untagged_log(has_marks: bool, shift: usize) -> (Vec<u8>, usize) {
     without_tags(&disk.content(&first_segment()).expect("content"), has_marks)
 }
 
-fn has_hole(opened: Result<Replay, WalError>) -> bool {
-    matches!(opened, Err(WalError::Corrupt { reason, .. }) if reason.contains("has a hole"))
+fn has_hole(result: Result<Replay, WalError>) -> bool {
+    matches!(result, Err(WalError::Corrupt { reason, .. }) if reason.contains("has a hole"))
 }
 
 #[test]
@@ -193,19 +193,21 @@ fn untagged_marks_are_honored_only_in_a_log_that_uses_them() {
 fn an_untagged_log_continues_in_a_new_tagged_segment() {
     for has_marks in [false, true] {
         let disk = disk_with_segment(&untagged_log(has_marks, 0).0);
-        let shared: Arc<dyn Disk> = Arc::new(disk.clone());
+        let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
         for index in 22..42 {
-            let (mut wal, _) = open(&shared, SEGMENT_BYTES).expect("open");
+            let (mut wal, _) = open(&shared_disk, SEGMENT_BYTES).expect("open");
             wal.append(None, &entries(1, index..=index, 100))
                 .expect("append");
             wal.close().expect("close");
         }
-        let names = file_names(&shared);
+        let names = file_names(&shared_disk);
         assert_eq!(names.len(), 2);
         let mut content = disk.content(&wal_path(&names[1])).expect("content");
         content[SECTOR..2 * SECTOR].fill(0);
         disk.set_content(&wal_path(&names[1]), &content)
             .expect("write");
-        assert!(has_hole(open(&shared, SEGMENT_BYTES).map(|(_, log)| log)));
+        assert!(has_hole(
+            open(&shared_disk, SEGMENT_BYTES).map(|(_, log)| log)
+        ));
     }
 }

@@ -40,7 +40,7 @@ fn input_that_crashes_etcd_is_a_stream_error() {
 }
 
 #[test]
-fn lengths_are_bounded_over_the_whole_frame() {
+fn the_size_limit_applies_to_the_total_frame_length() {
     let half = FRAME_BYTES_MAX / 2;
     let mut decoder = decoder();
     decoder.feed(frame(COMPACT, &[3, half]).into());

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn comments_and_unknown_lines_hide_no_setting() {
+    fn comments_and_unknown_lines_do_not_affect_other_settings() {
         let settings = Settings::parse(
             "  # indented\n\t; too\nlookup file bind\nnameserver\nnameserver no.address\n\
              nameserver 192.0.2.1 # first\n  nameserver 192.0.2.2 more\n\

@@ -16,7 +16,7 @@ enum Server {
     Silent,
 }
 
-/// Starts servers on loopback, and returns a client for them with these further lines of `resolv.conf`.
+/// Starts servers on loopback, and returns a client that uses them. `lines` holds additional `resolv.conf` lines.
 async fn start_servers(servers: &[Server], lines: &str) -> (Dns, JoinSet<()>) {
     let mut settings = Settings::parse(lines, "");
     let mut tasks = JoinSet::new();
@@ -99,7 +99,7 @@ async fn ndots_decides_the_order_but_never_skips_the_search_list() {
 }
 
 #[tokio::test]
-async fn the_first_server_with_a_definite_response_decides() {
+async fn the_first_definitive_server_response_is_used() {
     for (first, expected) in [
         (PRIVATE, "[10.0.0.2]"),
         (Server::Authoritative(&[]), "no such host"),
@@ -150,7 +150,7 @@ fn a_corrupted_response_never_panics_or_yields_an_invalid_host() {
         .push((&name, 60, Srv::new(0, 0, 1, &name)))
         .unwrap();
     let intact = response.finish();
-    let mut accepted = 0;
+    let mut accepted_count = 0;
     for (offset, byte) in
         (0..intact.len()).flat_map(|offset| (0..=255).map(move |byte| (offset, byte)))
     {
@@ -169,8 +169,8 @@ fn a_corrupted_response_never_panics_or_yields_an_invalid_host() {
                     .iter()
                     .any(|(host, _)| host.contains([',', '=', '/']))
             );
-            accepted += usize::from(answer.names().is_ok());
+            accepted_count += usize::from(answer.names().is_ok());
         }
     }
-    assert!(accepted >= intact.len());
+    assert!(accepted_count >= intact.len());
 }

@@ -25,13 +25,13 @@ pub fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     if let Some(address) = parse_address(host, port) {
         return Ok(vec![address]);
     }
-    let mut failure = no_such_host();
+    let mut last_error = no_such_host();
     for source in nsswitch::sources() {
         let mut addresses = match source {
             // An I/O error must not let DNS override an entry in the file.
             Source::Files => hosts::addresses(host, port)?,
             Source::Dns => lookup_in_dns(host, port).unwrap_or_else(|error| {
-                failure = error;
+                last_error = error;
                 Vec::new()
             }),
         };
@@ -41,8 +41,8 @@ pub fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
         }
     }
     Err(io::Error::new(
-        failure.kind(),
-        format!("lookup {host}: {failure}"),
+        last_error.kind(),
+        format!("lookup {host}: {last_error}"),
     ))
 }
 
@@ -55,8 +55,8 @@ fn lookup_in_dns(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     // Use a separate thread, because the caller may already be inside a tokio runtime, and runtimes cannot be nested.
     thread::scope(|scope| {
         let thread = thread::Builder::new().name("dns".into());
-        let joined = thread.spawn_scoped(scope, resolve)?.join();
-        joined.unwrap_or_else(|cause| panic::resume_unwind(cause))
+        let join_result = thread.spawn_scoped(scope, resolve)?.join();
+        join_result.unwrap_or_else(|cause| panic::resume_unwind(cause))
     })
 }
 

@@ -166,8 +166,8 @@ impl Node {
                 storage.wl().set_hardstate(state.clone());
             }
             // These messages must wait until the entries above are durable. In memory, they are.
-            let persisted = ready.take_persisted_messages();
-            self.transport.send_raft(persisted).unwrap();
+            let persisted_messages = ready.take_persisted_messages();
+            self.transport.send_raft(persisted_messages).unwrap();
             let mut light_ready = self.raft.advance(ready);
             if let Some(commit) = light_ready.commit_index() {
                 storage.wl().mut_hard_state().set_commit(commit);

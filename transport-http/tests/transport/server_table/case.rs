@@ -49,7 +49,7 @@ pub(crate) struct Case {
     path: String,
     headers: Vec<(&'static str, String)>,
     body: Vec<u8>,
-    /// Announced bytes that are not sent before the sender closes its side.
+    /// Number of bytes included in `Content-Length` that are not sent before the sender closes its side.
     missing_bytes: usize,
     /// The result of `Raft::process`.
     pub raft_result: Result<(), ProcessError>,
@@ -135,18 +135,18 @@ impl Case {
         self
     }
 
-    pub(crate) fn expect_first_chunk(mut self, first: &'static [u8]) -> Self {
-        self.expected_body = ExpectedBody::Streaming(first);
+    pub(crate) fn expect_first_chunk(mut self, first_chunk: &'static [u8]) -> Self {
+        self.expected_body = ExpectedBody::Streaming(first_chunk);
         self
     }
 
-    /// Expects these headers besides those of an error.
+    /// Expects these headers in addition to the default error headers.
     pub(crate) fn expect_headers(mut self, expected: &[(&'static str, &'static str)]) -> Self {
         self.expected_headers.extend(expected);
         self
     }
 
-    /// Expects these headers instead of those of an error.
+    /// Expects these headers instead of the default error headers.
     pub(crate) fn expect_only_headers(mut self, expected: &[(&'static str, &'static str)]) -> Self {
         self.expected_headers = expected.to_vec();
         self
@@ -194,9 +194,9 @@ impl Case {
                     "{label}: {body}"
                 );
             }
-            ExpectedBody::Streaming(first) => {
+            ExpectedBody::Streaming(first_chunk) => {
                 let chunk = raw.read_chunk().await.unwrap();
-                assert_eq!(chunk.as_deref(), Some(*first), "{label}");
+                assert_eq!(chunk.as_deref(), Some(*first_chunk), "{label}");
             }
         }
     }
@@ -222,8 +222,8 @@ impl Case {
     fn check_headers(&self, head: &Head) {
         let label = self.label();
         for (name, value) in &self.expected_headers {
-            let found = head.header(name).unwrap_or_default();
-            assert_eq!(found, *value, "{label}: {name}");
+            let actual = head.header(name).unwrap_or_default();
+            assert_eq!(actual, *value, "{label}: {name}");
         }
         if let Some(expected) = &self.header_names {
             let lines = head.text.lines().skip(1);

@@ -33,20 +33,21 @@ pub(crate) fn compatibility() -> Vec<Case> {
             case(rule, name, method, &path, 412, text)
                 .expect_headers(&[CLUSTER_HEADER, version_header])
         };
-        let older = |name| rejected(Rule::Compatibility(1), name, "incompatible version\n");
-        let newer = |name| rejected(Rule::Compatibility(2), name, "incompatible version\n");
-        let foreign = |name| rejected(Rule::Compatibility(3), name, "cluster ID mismatch\n");
+        let too_old = |name| rejected(Rule::Compatibility(1), name, "incompatible version\n");
+        let too_new = |name| rejected(Rule::Compatibility(2), name, "incompatible version\n");
+        let wrong_cluster = |name| rejected(Rule::Compatibility(3), name, "cluster ID mismatch\n");
         cases.extend([
-            older("sender below our minimum").header("X-Server-Version", "2.3.0"),
-            older("no version means 2.0.0").header("X-Server-Version", ""),
-            older("a version Go panics on").header("X-Server-Version", "3.6"),
-            older("a version with a letter").header("X-Server-Version", "v3.6.0"),
-            newer("sender's minimum above us").header("X-Min-Cluster-Version", "3.9.0"),
-            newer("minimum a minor above us").header("X-Min-Cluster-Version", "3.7.0-alpha.0"),
-            newer("a minimum that is no version").header("X-Min-Cluster-Version", "\u{e4}"),
-            foreign("another cluster").header("X-Etcd-Cluster-ID", "1"),
-            foreign("no cluster").header("X-Etcd-Cluster-ID", ""),
-            foreign("the cluster padded").header("X-Etcd-Cluster-ID", format!("0{CLUSTER_TEXT}")),
+            too_old("sender below our minimum").header("X-Server-Version", "2.3.0"),
+            too_old("no version means 2.0.0").header("X-Server-Version", ""),
+            too_old("a version Go panics on").header("X-Server-Version", "3.6"),
+            too_old("a version with a letter").header("X-Server-Version", "v3.6.0"),
+            too_new("sender's minimum above us").header("X-Min-Cluster-Version", "3.9.0"),
+            too_new("minimum a minor above us").header("X-Min-Cluster-Version", "3.7.0-alpha.0"),
+            too_new("a minimum that is no version").header("X-Min-Cluster-Version", "\u{e4}"),
+            wrong_cluster("another cluster").header("X-Etcd-Cluster-ID", "1"),
+            wrong_cluster("no cluster").header("X-Etcd-Cluster-ID", ""),
+            wrong_cluster("the cluster padded")
+                .header("X-Etcd-Cluster-ID", format!("0{CLUSTER_TEXT}")),
             rejected(
                 handler_rule,
                 "before all that follows",
@@ -77,7 +78,7 @@ pub(crate) fn probing() -> Vec<Case> {
 }
 
 pub(crate) fn other_paths() -> Vec<Case> {
-    let unknown = |name, method, path| {
+    let not_found = |name, method, path| {
         case(
             Rule::OtherPath(1),
             name,
@@ -92,10 +93,10 @@ pub(crate) fn other_paths() -> Vec<Case> {
         case(Rule::OtherPath(2), name, "GET", path, 418, fallback).expect_only_headers(&[])
     };
     vec![
-        unknown("unknown under our prefix", "GET", "/raft/foo")
+        not_found("unknown under our prefix", "GET", "/raft/foo")
             .expect_headers(&[NO_CLUSTER_HEADER]),
-        unknown("our prefix and a slash", "GET", "/raft/"),
-        unknown("deeper than snapshot", "POST", "/raft/snapshot/x"),
+        not_found("our prefix and a slash", "GET", "/raft/"),
+        not_found("deeper than snapshot", "POST", "/raft/snapshot/x"),
         fallback_case("not ours", "/raftx"),
         fallback_case("not ours either", "/version"),
     ]

@@ -15,19 +15,19 @@ use super::{
 
 /// Test cases. A test listener accepts connections at `urls`.
 pub(crate) fn cases(urls: &str) -> Vec<Case> {
-    let mut cases = rejected();
+    let mut cases = rejected_cases();
     cases.extend(rejected_by_raft());
-    cases.extend(delivered(urls));
+    cases.extend(delivered_cases(urls));
     cases
 }
 
-fn encoded(message: &Message) -> Vec<u8> {
+fn encode(message: &Message) -> Vec<u8> {
     let mut bytes = BytesMut::new();
     encode_message(message, &mut bytes);
     bytes.to_vec()
 }
 
-fn rejected() -> Vec<Case> {
+fn rejected_cases() -> Vec<Case> {
     let mut cases = Vec::new();
     for method in ["GET", "PUT", "DELETE"] {
         cases.push(
@@ -48,7 +48,7 @@ fn rejected() -> Vec<Case> {
             .expect_headers(&[CLUSTER_HEADER, NO_VERSION_HEADER])
     };
     let unreadable = |name| rejected(3, name, "error reading raft message\n");
-    let full_body = encoded(&append(PEER, LOCAL, 3, 10));
+    let full_body = encode(&append(PEER, LOCAL, 3, 10));
     cases.extend([
         unreadable("a body that ends early")
             .body(&full_body[..])
@@ -71,7 +71,7 @@ fn rejected_by_raft() -> Vec<Case> {
     let rejected = |check, name, error| {
         let text = "error processing raft message\n";
         case(Rule::Pipeline(check), name, "POST", "/raft", 500, text)
-            .body(encoded(&received))
+            .body(encode(&received))
             .raft_error(error)
             .delivers(received.clone())
             .expect_headers(&[CLUSTER_HEADER, NO_VERSION_HEADER])
@@ -88,7 +88,7 @@ fn rejected_by_raft() -> Vec<Case> {
     ]
 }
 
-fn delivered(urls: &str) -> Vec<Case> {
+fn delivered_cases(urls: &str) -> Vec<Case> {
     let delivered = |name| {
         case(Rule::Pipeline(7), name, "POST", "/raft", 204, "").expect_only_headers(&[
             CLUSTER_HEADER,
@@ -96,7 +96,7 @@ fn delivered(urls: &str) -> Vec<Case> {
             ("content-length", ""),
         ])
     };
-    let dropped = |name, message: &Message| delivered(name).body(encoded(message));
+    let dropped = |name, message: &Message| delivered(name).body(encode(message));
     let heartbeat = message(MessageType::Heartbeat, PEER, LOCAL);
     let unknown = Message {
         msg_type: 99,
@@ -104,7 +104,7 @@ fn delivered(urls: &str) -> Vec<Case> {
     };
     vec![
         delivered("a message")
-            .body(encoded(&heartbeat))
+            .body(encode(&heartbeat))
             .delivers(heartbeat),
         delivered("an empty body is a message"),
         dropped("of a local kind", &message(MessageType::Hup, PEER, LOCAL)),

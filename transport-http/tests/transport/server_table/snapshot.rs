@@ -15,14 +15,14 @@ const NOT_PROTOBUF: [u8; 10] = [0, 0, 0, 0, 0, 0, 0, 2, 0xff, 0xff];
 
 /// Test cases. A test listener accepts connections at `urls`.
 pub(crate) fn cases(urls: &str) -> Vec<Case> {
-    let mut cases = malformed();
+    let mut cases = malformed_cases();
     cases.extend(save_failures());
     cases.extend(rejected_by_raft());
-    cases.extend(delivered(urls));
+    cases.extend(delivered_cases(urls));
     cases
 }
 
-fn rejected(check: u8, name: &'static str, status: u16, text: impl ToString) -> Case {
+fn rejected_case(check: u8, name: &'static str, status: u16, text: impl ToString) -> Case {
     case(Rule::Snapshot(check), name, "POST", PATH, status, text)
         .expect_headers(&[CLUSTER_HEADER, NO_VERSION_HEADER])
 }
@@ -31,7 +31,7 @@ fn with_database(message: &Message) -> Vec<u8> {
     [&encode_envelope(message)[..], b"database"].concat()
 }
 
-fn malformed() -> Vec<Case> {
+fn malformed_cases() -> Vec<Case> {
     let mut oversized_length = BytesMut::new();
     oversized_length.put_u64((64 << 20) + 1);
     let full_envelope = encode_envelope(&snapshot(PEER, LOCAL, 7));
@@ -41,7 +41,7 @@ fn malformed() -> Vec<Case> {
     };
     let malformed = |check, name, cause: &str| {
         let text = format!("failed to decode raft message ({cause})\n");
-        rejected(check, name, 400, text)
+        rejected_case(check, name, 400, text)
     };
     let too_long = |name| malformed(3, name, "rafthttp: error limit exceeded");
     let truncated = |name| malformed(4, name, "unexpected EOF");
@@ -69,21 +69,21 @@ fn malformed() -> Vec<Case> {
             .body(NOT_PROTOBUF),
         malformed(4, "no snapshot in it", "snapshot is missing")
             .body(encode_envelope(&without_snapshot)),
-        rejected(5, "another kind", 400, "wrong raft message type\n")
+        rejected_case(5, "another kind", 400, "wrong raft message type\n")
             .body(encode_envelope(&append(PEER, LOCAL, 3, 10))),
     ]
 }
 
 fn save_failures() -> Vec<Case> {
     vec![
-        rejected(
+        rejected_case(
             6,
             "no index",
             500,
             "failed to save KV snapshot (the snapshot has no index)\n",
         )
         .body(encode_envelope(&snapshot(PEER, LOCAL, 0))),
-        rejected(6, "a database that ends early", 500, "")
+        rejected_case(6, "a database that ends early", 500, "")
             .expect_prefix_and_suffix("failed to save KV snapshot (", ")\n")
             .body(with_database(&snapshot(PEER, LOCAL, 5)))
             .missing_bytes(1),
@@ -94,7 +94,7 @@ fn rejected_by_raft() -> Vec<Case> {
     let received = snapshot(PEER, LOCAL, 9);
     let rejected_with = |name, error: ProcessError| {
         let text = format!("failed to process raft message ({error})\n");
-        rejected(7, name, 500, text)
+        rejected_case(7, name, 500, text)
             .body(with_database(&received))
             .raft_error(error)
             .delivers(received.clone())
@@ -102,7 +102,7 @@ fn rejected_by_raft() -> Vec<Case> {
     // These two are rejected before the database is received. The error texts are raft's.
     let rejected_early = |name, error: ProcessError, message: &Message| {
         let text = format!("failed to process raft message ({error})\n");
-        rejected(7, name, 500, text).body(encode_envelope(message))
+        rejected_case(7, name, 500, text).body(encode_envelope(message))
     };
     vec![
         rejected_early(
@@ -128,7 +128,7 @@ fn rejected_by_raft() -> Vec<Case> {
     ]
 }
 
-fn delivered(urls: &str) -> Vec<Case> {
+fn delivered_cases(urls: &str) -> Vec<Case> {
     let delivered = |name, index| {
         let message = snapshot(PEER, LOCAL, index);
         case(Rule::Snapshot(8), name, "POST", PATH, 204, "")

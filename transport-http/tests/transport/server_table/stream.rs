@@ -10,11 +10,11 @@ use super::{
 pub(crate) fn cases(urls: &str) -> Vec<Case> {
     let mut cases = rejected_before_sender_check();
     cases.extend(rejected_for_sender_or_receiver(urls));
-    cases.extend(accepted());
+    cases.extend(accepted_cases());
     cases
 }
 
-fn rejected(
+fn rejected_case(
     check: u8,
     name: &'static str,
     path: impl ToString,
@@ -43,22 +43,34 @@ fn rejected_before_sender_check() -> Vec<Case> {
     }
     for kind in ["strange", "message/message", "msgApp", ""] {
         let path = stream_path(kind, PEER);
-        cases.push(rejected(3, "neither stream", path, 404, "invalid path\n"));
+        cases.push(rejected_case(
+            3,
+            "neither stream",
+            path,
+            404,
+            "invalid path\n",
+        ));
     }
     for from in ["", "xyz", "0x1", "-1", "+1", "11112222333344445"] {
         let path = format!("/raft/stream/message/{from}");
-        cases.push(rejected(4, "sender is no id", path, 404, "invalid from\n"));
+        cases.push(rejected_case(
+            4,
+            "sender is no id",
+            path,
+            404,
+            "invalid from\n",
+        ));
     }
-    let moved = "<a href=\"/raft/stream/\">Moved Permanently</a>.\n\n";
+    let redirect_body = "<a href=\"/raft/stream/\">Moved Permanently</a>.\n\n";
     cases.extend([
-        rejected(3, "no kind", "/raft/stream/", 404, "invalid path\n"),
+        rejected_case(3, "no kind", "/raft/stream/", 404, "invalid path\n"),
         case(
             Rule::Stream(3),
             "the mux adds the slash",
             "GET",
             "/raft/stream",
             301,
-            moved,
+            redirect_body,
         )
         .expect_only_headers(&[
             ("location", "/raft/stream/"),
@@ -79,8 +91,8 @@ fn rejected_before_sender_check() -> Vec<Case> {
 }
 
 fn rejected_for_sender_or_receiver(urls: &str) -> Vec<Case> {
-    let unknown = |name, from| {
-        rejected(
+    let unknown_sender = |name, from| {
+        rejected_case(
             6,
             name,
             stream_path("message", from),
@@ -89,17 +101,17 @@ fn rejected_for_sender_or_receiver(urls: &str) -> Vec<Case> {
         )
     };
     let misaddressed =
-        |name, kind| rejected(7, name, stream_path(kind, PEER), 412, "to field mismatch\n");
+        |name, kind| rejected_case(7, name, stream_path(kind, PEER), 412, "to field mismatch\n");
     vec![
-        rejected(
+        rejected_case(
             5,
             "removed sender",
             stream_path("msgapp", REMOVED),
             410,
             "removed member\n",
         ),
-        unknown("unknown sender", 0x1234),
-        unknown("unknown sender that can be answered", 0x71)
+        unknown_sender("unknown sender", 0x1234),
+        unknown_sender("unknown sender that can be answered", 0x71)
             .header("X-PeerURLs", urls)
             .introduces(0x71),
         misaddressed("meant for another", "message").header("X-Raft-To", "1"),
@@ -108,7 +120,7 @@ fn rejected_for_sender_or_receiver(urls: &str) -> Vec<Case> {
     ]
 }
 
-fn accepted() -> Vec<Case> {
+fn accepted_cases() -> Vec<Case> {
     // Upper case and leading zeros in the path are accepted, as in etcd.
     let accepted = |name, kind: &str| {
         let path = format!("/raft/stream/{kind}/0{PEER:X}");

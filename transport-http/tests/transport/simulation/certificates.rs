@@ -24,13 +24,13 @@ pub(crate) struct Certificates(Vec<TlsFiles>);
 impl Certificates {
     pub(crate) fn new() -> Certificates {
         let authority = Authority::with_key_algorithm("simulation", &PKCS_ED25519);
-        let keys = &PKCS_ED25519;
+        let key_algorithm = &PKCS_ED25519;
         let files = NAMES.map(|names| {
             TlsFiles::new(
                 &authority,
                 Leaf {
                     names,
-                    key_algorithm: keys,
+                    key_algorithm,
                     ..LEAF
                 },
             )

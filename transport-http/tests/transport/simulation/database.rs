@@ -24,17 +24,17 @@ const CHUNK_BYTES: usize = 256 << 10;
 const MAX_READ_BYTES: usize = 100_000;
 
 impl Stamp {
-    /// Size of the database of this stamp: 0, small, about one or two chunks, or up to a few chunks.
+    /// Generates the database for this stamp. Its size is 0, small, about one or two chunks, or up to a few chunks.
     pub(crate) fn database(&self) -> Bytes {
-        let mut random = self.random();
-        let bytes = match random.random_range(0..8) {
+        let mut rng = self.rng();
+        let bytes = match rng.random_range(0..8) {
             0 => 0,
-            1..4 => random.random_range(1..2_000),
-            4 | 5 => CHUNK_BYTES * random.random_range(1..=2) + random.random_range(0..3) - 1,
-            _ => random.random_range(2_000..600_000),
+            1..4 => rng.random_range(1..2_000),
+            4 | 5 => CHUNK_BYTES * rng.random_range(1..=2) + rng.random_range(0..3) - 1,
+            _ => rng.random_range(2_000..600_000),
         };
         let mut database = vec![0; bytes];
-        random.fill_bytes(&mut database);
+        rng.fill_bytes(&mut database);
         database.into()
     }
 
@@ -43,7 +43,7 @@ impl Stamp {
         self.number.is_multiple_of(7)
     }
 
-    fn random(&self) -> SmallRng {
+    fn rng(&self) -> SmallRng {
         let mut hasher = DefaultHasher::new();
         self.hash(&mut hasher);
         SmallRng::seed_from_u64(hasher.finish())
@@ -81,9 +81,9 @@ impl SnapshotSource for Source {
         if self.remaining.is_empty() && self.fails {
             return Err(io::Error::other("the disk is broken"));
         }
-        let read = buf.len().min(self.remaining.len()).min(MAX_READ_BYTES);
-        self.remaining.copy_to_slice(&mut buf[..read]);
-        Ok(read)
+        let len = buf.len().min(self.remaining.len()).min(MAX_READ_BYTES);
+        self.remaining.copy_to_slice(&mut buf[..len]);
+        Ok(len)
     }
 
     fn blocks(&self) -> bool {

@@ -1,9 +1,9 @@
 //! The faults of the simulation: what fails and when, and what is expected afterwards.
 //!
-//! Every link and every member fails and recovers independently, at times from the seed. A link may be cut in one or
-//! both directions, hold all packets, be slow, or reset its connections. A member may be killed, switched off, or
-//! stopped normally. When a link and both its ends work again, each end must reach the other within the limit, unless
-//! there is another fault before.
+//! Every link and every member fails and recovers independently, at times derived from the seed. A link may be cut in
+//! one or both directions, hold all packets, be slow, or reset its connections. A member may be killed, powered off, or
+//! stopped gracefully. Once a link and both its members are healthy again, each member must reach the other within the
+//! recovery time limit, unless another fault occurs first.
 
 use std::{
     collections::BTreeMap,
@@ -34,8 +34,9 @@ const LATENCY: Duration = Duration::from_millis(50);
 const LATENCY_SLOW: Duration = Duration::from_millis(900);
 /// The read timeout after which a dead stream is dropped, the longest pause before the next dial, and the time to
 /// connect, request a stream and deliver a message. With TLS there is one more round trip.
-const RECOVERY: Duration = Duration::from_millis(5000 + 100 + 4 * (50 + 20) + 100);
-const RECOVERY_WITH_TLS: Duration = RECOVERY.saturating_add(Duration::from_millis(2 * (50 + 20)));
+const RECOVERY_TIMEOUT: Duration = Duration::from_millis(5000 + 100 + 4 * (50 + 20) + 100);
+const RECOVERY_TIMEOUT_WITH_TLS: Duration =
+    RECOVERY_TIMEOUT.saturating_add(Duration::from_millis(2 * (50 + 20)));
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum LinkState {
@@ -58,7 +59,7 @@ pub(crate) enum MemberState {
 }
 
 struct Link {
-    ends: (Id, Id),
+    endpoints: (Id, Id),
     state: LinkState,
     next_change_at: Duration,
     /// Whether both members are running and the link works.
@@ -74,12 +75,12 @@ struct Member {
 /// A running simulation.
 pub(crate) struct Simulation {
     sim: Sim<'static>,
-    random: SmallRng,
+    rng: SmallRng,
     network: Arc<Network>,
     pub ledger: Arc<Mutex<Ledger>>,
     links: Vec<Link>,
     members: Vec<Member>,
-    recovery: Duration,
+    recovery_timeout: Duration,
     /// The directory of the members' certificates, if TLS is used. It is deleted with the simulation.
     _certificates: Option<Certificates>,
     /// Number of faults by kind.
@@ -99,7 +100,7 @@ impl Simulation {
             .build();
         let network = Arc::<Network>::default();
         let ledger = Arc::<Mutex<Ledger>>::default();
-        let mut random = SmallRng::seed_from_u64(seed);
+        let mut rng = SmallRng::seed_from_u64(seed);
         let certificates = use_tls.then(Certificates::new);
         let mut members = Vec::new();
         for id in 1..=MEMBERS {
@@ -108,7 +109,9 @@ impl Simulation {
                 seed,
                 network: Arc::clone(&network),
                 ledger: Arc::clone(&ledger),
-                tls: certificates.as_ref().map(|all| all.settings(id)),
+                tls: certificates
+                    .as_ref()
+                    .map(|certificates| certificates.settings(id)),
                 incarnation: AtomicU64::new(0),
                 alive: AtomicBool::new(true),
                 stop: Mutex::default(),
@@ -118,25 +121,29 @@ impl Simulation {
             members.push(Member {
                 context,
                 state: MemberState::Up,
-                next_change_at: uptime(&mut random),
+                next_change_at: uptime(&mut rng),
             });
         }
         let pairs = (1..=MEMBERS).flat_map(|a| (a + 1..=MEMBERS).map(move |b| (a, b)));
-        let links = pairs.map(|ends| Link {
-            ends,
+        let links = pairs.map(|endpoints| Link {
+            endpoints,
             state: LinkState::Healthy,
-            next_change_at: healthy_duration(&mut random),
+            next_change_at: healthy_duration(&mut rng),
             usable: false,
         });
         let links = links.collect();
         let mut simulation = Simulation {
             sim,
-            random,
+            rng,
             network,
             ledger,
             links,
             members,
-            recovery: if use_tls { RECOVERY_WITH_TLS } else { RECOVERY },
+            recovery_timeout: if use_tls {
+                RECOVERY_TIMEOUT_WITH_TLS
+            } else {
+                RECOVERY_TIMEOUT
+            },
             _certificates: certificates,
             events: BTreeMap::new(),
         };
@@ -161,7 +168,7 @@ impl Simulation {
             }
             self.sim.step().expect("no member fails by itself");
             let mut ledger = self.ledger.lock();
-            ledger.check_expected(millis(self.sim.elapsed()), millis(self.recovery));
+            ledger.check_deadlines(millis(self.sim.elapsed()), millis(self.recovery_timeout));
             if !ledger.violations.is_empty() {
                 return;
             }
@@ -169,18 +176,20 @@ impl Simulation {
     }
 
     fn change_link(&mut self, index: usize) {
-        let Link { ends, state, .. } = self.links[index];
+        let Link {
+            endpoints, state, ..
+        } = self.links[index];
         let now = self.sim.elapsed();
-        if self.is_off(ends.0) || self.is_off(ends.1) {
+        if self.is_powered_off(endpoints.0) || self.is_powered_off(endpoints.1) {
             // The link stays cut.
             self.links[index].next_change_at = now + Duration::from_secs(1);
             return;
         }
         if state != LinkState::Healthy {
-            self.links[index].next_change_at = now + healthy_duration(&mut self.random);
+            self.links[index].next_change_at = now + healthy_duration(&mut self.rng);
             return self.set_link(index, LinkState::Healthy);
         }
-        let state = match self.random.random_range(0..11) {
+        let state = match self.rng.random_range(0..11) {
             0..3 => LinkState::Cut,
             3 => LinkState::CutForward,
             4 => LinkState::CutBackward,
@@ -188,25 +197,27 @@ impl Simulation {
             7 => LinkState::Slow,
             _ => {
                 self.reset(index);
-                self.links[index].next_change_at = now + healthy_duration(&mut self.random);
+                self.links[index].next_change_at = now + healthy_duration(&mut self.rng);
                 return;
             }
         };
         self.set_link(index, state);
-        self.links[index].next_change_at = now + fault_duration(&mut self.random);
+        self.links[index].next_change_at = now + fault_duration(&mut self.rng);
     }
 
     fn set_link(&mut self, index: usize, state: LinkState) {
         self.links[index].state = state;
         self.apply_link_state(index);
-        self.record_event(&format!("{state:?}"), self.links[index].ends);
+        self.record_event(&format!("{state:?}"), self.links[index].endpoints);
     }
 
     /// Applies the state of the link to the simulated network.
     fn apply_link_state(&mut self, index: usize) {
-        let Link { ends, state, .. } = self.links[index];
-        let a = &host(ends.0)[..];
-        let b = &host(ends.1)[..];
+        let Link {
+            endpoints, state, ..
+        } = self.links[index];
+        let a = &host(endpoints.0)[..];
+        let b = &host(endpoints.1)[..];
         self.sim.release(a, b);
         self.sim.set_link_max_message_latency(a, b, LATENCY);
         match state {
@@ -217,14 +228,14 @@ impl Simulation {
             LinkState::Held => self.sim.hold(a, b),
             LinkState::Slow => self.sim.set_link_max_message_latency(a, b, LATENCY_SLOW),
         }
-        let open = matches!(state, LinkState::Healthy | LinkState::Slow);
-        self.network.set_open(ends.0, ends.1, open);
+        let is_open = matches!(state, LinkState::Healthy | LinkState::Slow);
+        self.network.set_open(endpoints.0, endpoints.1, is_open);
     }
 
     /// Resets the connections of the link, at one or both ends.
     fn reset(&mut self, index: usize) {
-        let (a, b) = self.links[index].ends;
-        let side = self.random.random_range(0..3);
+        let (a, b) = self.links[index].endpoints;
+        let side = self.rng.random_range(0..3);
         if side != 0 {
             self.network.reset(a, b);
         }
@@ -241,10 +252,10 @@ impl Simulation {
         let id = self.members[index].context.id;
         if self.members[index].state != MemberState::Up {
             self.start(index);
-            self.members[index].next_change_at = now + uptime(&mut self.random);
+            self.members[index].next_change_at = now + uptime(&mut self.rng);
             return;
         }
-        let state = match self.random.random_range(0..3) {
+        let state = match self.rng.random_range(0..3) {
             0 => MemberState::Killed,
             1 => MemberState::PoweredOff,
             _ => MemberState::Stopped,
@@ -275,7 +286,7 @@ impl Simulation {
         }
         // This is enough time for a normal stop.
         self.members[index].next_change_at =
-            now + Duration::from_secs(3) + fault_duration(&mut self.random);
+            now + Duration::from_secs(3) + fault_duration(&mut self.rng);
     }
 
     /// Kills a member. The last packets of its sockets are dropped, because the order in which a runtime drops its
@@ -312,24 +323,24 @@ impl Simulation {
     }
 
     fn link_indexes(&self, id: Id) -> Vec<usize> {
-        let all = self.links.iter().enumerate();
-        let matching = all.filter(|(_, link)| link.ends.0 == id || link.ends.1 == id);
+        let links = self.links.iter().enumerate();
+        let matching = links.filter(|(_, link)| link.endpoints.0 == id || link.endpoints.1 == id);
         matching.map(|(index, _)| index).collect()
     }
 
     /// Notifies the ledger of links that have started or stopped working.
     fn update_expectations(&mut self) {
         let now = millis(self.sim.elapsed());
-        let up: Vec<bool> = self
+        let is_up: Vec<bool> = self
             .members
             .iter()
             .map(|member| member.state == MemberState::Up)
             .collect();
         let mut ledger = self.ledger.lock();
         for link in &mut self.links {
-            let (a, b) = link.ends;
+            let (a, b) = link.endpoints;
             let usable =
-                link.state == LinkState::Healthy && up[a as usize - 1] && up[b as usize - 1];
+                link.state == LinkState::Healthy && is_up[a as usize - 1] && is_up[b as usize - 1];
             if usable && !link.usable {
                 ledger.expect_delivery(now, a, b);
                 ledger.expect_delivery(now, b, a);
@@ -341,7 +352,7 @@ impl Simulation {
         }
     }
 
-    fn is_off(&self, id: Id) -> bool {
+    fn is_powered_off(&self, id: Id) -> bool {
         self.members[id as usize - 1].state == MemberState::PoweredOff
     }
 
@@ -366,20 +377,20 @@ fn millis(time: Duration) -> u64 {
 }
 
 /// How long a link works.
-fn healthy_duration(random: &mut SmallRng) -> Duration {
-    Duration::from_millis(random.random_range(1_000..60_000))
+fn healthy_duration(rng: &mut SmallRng) -> Duration {
+    Duration::from_millis(rng.random_range(1_000..60_000))
 }
 
 /// How long a member runs.
-fn uptime(random: &mut SmallRng) -> Duration {
-    Duration::from_millis(random.random_range(5_000..400_000))
+fn uptime(rng: &mut SmallRng) -> Duration {
+    Duration::from_millis(rng.random_range(5_000..400_000))
 }
 
 /// How long a fault lasts: very short, about as long as the timeouts, or long.
-fn fault_duration(random: &mut SmallRng) -> Duration {
-    Duration::from_millis(match random.random_range(0..10) {
-        0..3 => random.random_range(20..1_000),
-        3..7 => random.random_range(1_000..8_000),
-        _ => random.random_range(8_000..40_000),
+fn fault_duration(rng: &mut SmallRng) -> Duration {
+    Duration::from_millis(match rng.random_range(0..10) {
+        0..3 => rng.random_range(20..1_000),
+        3..7 => rng.random_range(1_000..8_000),
+        _ => rng.random_range(8_000..40_000),
     })
 }

@@ -20,16 +20,16 @@ type Flow = (Id, Id, Channel, Class);
 #[derive(Default)]
 pub(crate) struct Ledger {
     /// The newest message sent on each flow: the sender's incarnation, and the message number.
-    sent: HashMap<Flow, (u64, u64)>,
+    last_sent: HashMap<Flow, (u64, u64)>,
     /// The newest message received on each flow.
-    arrived: HashMap<Flow, (u64, u64)>,
+    last_received: HashMap<Flow, (u64, u64)>,
     /// Posted messages, whose order may vary.
     posted: HashSet<(Id, Id, Class, u64, u64)>,
     pub snapshots: Snapshots,
     /// Links that must deliver a message sent at this time or later.
-    expected: BTreeMap<(Id, Id), u64>,
+    expected_deliveries: BTreeMap<(Id, Id), u64>,
     /// How long the links took to recover, in milliseconds.
-    pub recoveries: Vec<u64>,
+    pub recovery_times: Vec<u64>,
     pub violations: Vec<String>,
     /// Number of received messages by channel and class.
     pub arrivals: BTreeMap<(Channel, Class), u64>,
@@ -47,7 +47,10 @@ impl Ledger {
         channel: Channel,
         class: Class,
     ) -> Stamp {
-        let newest = self.sent.entry((from, to, channel, class)).or_default();
+        let newest = self
+            .last_sent
+            .entry((from, to, channel, class))
+            .or_default();
         *newest = match *newest {
             (last_incarnation, number) if last_incarnation == incarnation => {
                 (incarnation, number + 1)
@@ -84,7 +87,11 @@ impl Ledger {
         if stamp.to != member {
             self.record_violation(now, member, "is for another member", &stamp);
         }
-        if self.sent.get(&flow).is_none_or(|newest| sequence > *newest) {
+        if self
+            .last_sent
+            .get(&flow)
+            .is_none_or(|newest| sequence > *newest)
+        {
             self.record_violation(now, member, "is not sent yet", &stamp);
         }
         if stamp.class == Class::Snapshot
@@ -104,7 +111,7 @@ impl Ledger {
                 self.record_violation(now, member, "was posted twice", &stamp);
             }
         } else {
-            let newest = self.arrived.entry(flow).or_default();
+            let newest = self.last_received.entry(flow).or_default();
             if sequence == *newest {
                 self.record_violation(now, member, "came twice on a stream", &stamp);
             } else if sequence < *newest {
@@ -115,12 +122,12 @@ impl Ledger {
         }
         let link = (stamp.from, stamp.to);
         if self
-            .expected
+            .expected_deliveries
             .get(&link)
             .is_some_and(|since| stamp.sent_at >= *since)
         {
-            let since = self.expected.remove(&link).unwrap();
-            self.recoveries.push(now - since);
+            let since = self.expected_deliveries.remove(&link).unwrap();
+            self.recovery_times.push(now - since);
         }
     }
 
@@ -197,37 +204,37 @@ impl Ledger {
     /// From now on, a message from `from` must reach `to` within the limit.
     pub(crate) fn expect_delivery(&mut self, now: u64, from: Id, to: Id) {
         (now, from, to, "expected").hash(&mut self.trace);
-        self.expected.insert((from, to), now);
+        self.expected_deliveries.insert((from, to), now);
     }
 
     /// The link has failed again, so no message is expected.
     pub(crate) fn cancel_expectation(&mut self, from: Id, to: Id) {
-        self.expected.remove(&(from, to));
+        self.expected_deliveries.remove(&(from, to));
     }
 
     pub(crate) fn is_delivery_expected(&self, from: Id, to: Id) -> bool {
-        self.expected.contains_key(&(from, to))
+        self.expected_deliveries.contains_key(&(from, to))
     }
 
     /// Records a violation for each link that has delivered no message for longer than `limit`, and for each transfer
     /// whose outcome is overdue.
-    pub(crate) fn check_expected(&mut self, now: u64, limit: u64) {
+    pub(crate) fn check_deadlines(&mut self, now: u64, limit: u64) {
         for stamp in self.snapshots.overdue(now) {
             self.record_violation(now, stamp.from, "is not reported", &stamp);
         }
-        let late = self
-            .expected
+        let overdue = self
+            .expected_deliveries
             .iter()
             .filter(|(_, since)| now > *since + limit);
-        for ((from, to), since) in late
+        for ((from, to), since) in overdue
             .map(|(link, since)| (*link, *since))
             .collect::<Vec<_>>()
         {
-            let waited = now - since;
+            let elapsed = now - since;
             self.violations.push(format!(
-                "{now} ms: {from} to {to} healed {waited} ms ago and carries nothing"
+                "{now} ms: {from} to {to} healed {elapsed} ms ago and carries nothing"
             ));
-            self.expected.remove(&(from, to));
+            self.expected_deliveries.remove(&(from, to));
         }
     }
 
@@ -253,7 +260,7 @@ impl Ledger {
     }
 }
 
-/// The checks find each violation, and report nothing else.
+/// Tests that the checks detect each kind of violation and report no false positives.
 mod tests {
     use super::*;
 
@@ -277,13 +284,13 @@ mod tests {
     }
 
     #[test]
-    fn ordered_and_lost_messages_are_no_violation() {
+    fn ordered_or_lost_messages_are_not_violations() {
         let count = count_violations(|ledger| {
             let messages = send_messages(ledger, 5, Channel::MsgApp);
             for index in [0, 1, 3, 4] {
                 ledger.record_arrival(0, 2, &messages[index]);
             }
-            // After a restart, the sender starts again with 1.
+            // After a restart, the sender numbers its messages from 1 again.
             let after_restart = ledger.send(0, 1, 2, 2, Channel::MsgApp, Class::Append);
             ledger.record_arrival(0, 2, &after_restart.message());
         });
@@ -319,13 +326,13 @@ mod tests {
     #[test]
     fn spurious_modified_and_misrouted_messages_are_caught() {
         let mut other = Ledger::default();
-        let early = send_messages(&mut other, 2, Channel::MsgApp).remove(1);
+        let unsent = send_messages(&mut other, 2, Channel::MsgApp).remove(1);
         let count = count_violations(|ledger| {
             let message = send_messages(ledger, 1, Channel::MsgApp).remove(0);
-            ledger.record_arrival(0, 2, &early);
-            let mut changed = message.clone();
-            changed.commit += 1;
-            ledger.record_arrival(0, 2, &changed);
+            ledger.record_arrival(0, 2, &unsent);
+            let mut modified = message.clone();
+            modified.commit += 1;
+            ledger.record_arrival(0, 2, &modified);
             ledger.record_arrival(0, 2, &Message::default());
         });
         assert_eq!(count, 3);
@@ -340,11 +347,11 @@ mod tests {
     fn a_healed_link_must_deliver_a_message_sent_after_healing() {
         let run = |sent_at: u64| {
             count_violations(|ledger| {
-                let before = ledger.send(sent_at, 1, 2, 1, Channel::MsgApp, Class::Append);
+                let stamp = ledger.send(sent_at, 1, 2, 1, Channel::MsgApp, Class::Append);
                 ledger.expect_delivery(100, 1, 2);
-                ledger.record_arrival(150, 2, &before.message());
-                ledger.check_expected(1100, 1000);
-                ledger.check_expected(1101, 1000);
+                ledger.record_arrival(150, 2, &stamp.message());
+                ledger.check_deadlines(1100, 1000);
+                ledger.check_deadlines(1101, 1000);
             })
         };
         assert_eq!((run(99), run(100)), (1, 0));

@@ -54,7 +54,7 @@ pub(crate) struct MemberContext {
     pub ledger: Arc<Mutex<Ledger>>,
     /// The TLS settings, if TLS is used.
     pub tls: Option<TlsSettings>,
-    /// Number of starts.
+    /// Number of times the member has been started.
     pub incarnation: AtomicU64,
     /// Cleared before the member is killed. Its later events are not recorded.
     pub alive: AtomicBool,
@@ -76,7 +76,7 @@ pub(crate) async fn run_member(context: Arc<MemberContext>) -> turmoil::Result {
     let mut config = TransportConfig::new(MemberId(context.id), ClusterId(7));
     config.recorder = SharedRecorder::new(observer.clone());
     config.snapshot_sink = Arc::new(CheckingSink(Arc::clone(&context)));
-    // Short deadlines, so that the end of a snapshot is known soon and not after ten minutes.
+    // Use short timeouts, so that the outcome of a snapshot is known quickly rather than after ten minutes.
     config.limits.snapshot_chunk_timeout = Duration::from_secs(5);
     config.limits.snapshot_answer_timeout = Duration::from_secs(10);
     let connector = SimConnector {
@@ -104,7 +104,7 @@ pub(crate) async fn run_member(context: Arc<MemberContext>) -> turmoil::Result {
         transport.add_peer(MemberId(other), &[url(other, context.tls.is_some())])?;
     }
     let shutdown = CancellationToken::new();
-    let port = match tls {
+    let server_task = match tls {
         Some(tls) => serve(TlsAcceptor::new(acceptor, tls), &transport, &shutdown),
         None => serve(acceptor, &transport, &shutdown),
     };
@@ -119,7 +119,7 @@ pub(crate) async fn run_member(context: Arc<MemberContext>) -> turmoil::Result {
         result?;
     }
     shutdown.cancel();
-    port.await?;
+    server_task.await?;
     context
         .ledger
         .lock()
@@ -153,22 +153,21 @@ async fn generate_traffic(
     observer: &Observer,
     snapshots: &mut JoinSet<()>,
 ) {
-    let mut random =
-        SmallRng::seed_from_u64(context.seed ^ (context.id << 32) ^ (incarnation << 40));
+    let mut rng = SmallRng::seed_from_u64(context.seed ^ (context.id << 32) ^ (incarnation << 40));
     let mut ticker = tokio::time::interval(SEND_INTERVAL);
     loop {
         ticker.tick().await;
         for to in other_members(context.id) {
-            if random.random_ratio(1, SNAPSHOT_ONE_IN) {
+            if rng.random_ratio(1, SNAPSHOT_ONE_IN) {
                 send_snapshot(context, incarnation, transport, to, snapshots);
-                if random.random_ratio(1, DUPLICATE_SNAPSHOT_ONE_IN) {
+                if rng.random_ratio(1, DUPLICATE_SNAPSHOT_ONE_IN) {
                     send_snapshot(context, incarnation, transport, to, snapshots);
                 }
             }
-            let classes: Vec<Class> = if random.random_ratio(1, BURST_ONE_IN) {
-                let length = if random.random_ratio(1, 50) { 40 } else { 4 };
-                (0..random.random_range(1..=length))
-                    .map(|_| SMALL_CLASSES[random.random_range(0..SMALL_CLASSES.len())])
+            let classes: Vec<Class> = if rng.random_ratio(1, BURST_ONE_IN) {
+                let length = if rng.random_ratio(1, 50) { 40 } else { 4 };
+                (0..rng.random_range(1..=length))
+                    .map(|_| SMALL_CLASSES[rng.random_range(0..SMALL_CLASSES.len())])
                     .collect()
             } else if context.ledger.lock().is_delivery_expected(context.id, to) {
                 vec![Class::Control]
@@ -223,7 +222,7 @@ fn send_snapshot(
     });
 }
 
-/// A raft that only checks its messages.
+/// A mock Raft that only checks the messages it receives.
 struct CheckingRaft {
     context: Arc<MemberContext>,
     incarnation: u64,

@@ -1,6 +1,6 @@
-//! Messages with a stamp from which the whole message can be generated again.
+//! Messages that carry a stamp from which the entire message can be regenerated.
 //!
-//! So a receiver can check every bit of a message, and the simulation needs no copies.
+//! This lets a receiver verify every bit of a message without the simulation keeping copies.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use testkit::raftpb;
@@ -56,7 +56,7 @@ pub(crate) const SMALL_CLASSES: &[Class] = CLASSES.split_at(5).0;
 pub(crate) struct Stamp {
     pub from: Id,
     pub to: Id,
-    /// Number of starts of the sender.
+    /// Number of times the sender has been started.
     pub incarnation: u64,
     pub channel: Channel,
     pub class: Class,

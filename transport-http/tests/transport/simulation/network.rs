@@ -46,15 +46,15 @@ pub(crate) struct Network {
 #[derive(Default)]
 struct State {
     /// Links that lose or hold packets. The two ends are in ascending order.
-    closed: BTreeSet<(Id, Id)>,
+    blocked_links: BTreeSet<(Id, Id)>,
     /// Members whose port is closed.
-    refusing: BTreeSet<Id>,
+    refusing_members: BTreeSet<Id>,
     /// Resets the open connections between two members, at the end of the first one.
     resets: BTreeMap<(Id, Id), CancellationToken>,
-    connections: usize,
+    connection_count: usize,
 }
 
-fn ordered(a: Id, b: Id) -> (Id, Id) {
+fn link_key(a: Id, b: Id) -> (Id, Id) {
     (a.min(b), a.max(b))
 }
 
@@ -63,9 +63,9 @@ impl Network {
     pub(crate) fn set_open(&self, a: Id, b: Id, open: bool) {
         let mut state = self.state.lock();
         if open {
-            state.closed.remove(&ordered(a, b));
+            state.blocked_links.remove(&link_key(a, b));
         } else {
-            state.closed.insert(ordered(a, b));
+            state.blocked_links.insert(link_key(a, b));
         }
         drop(state);
         self.changed.notify_waiters();
@@ -75,27 +75,27 @@ impl Network {
     pub(crate) fn set_refusing(&self, id: Id, refusing: bool) {
         let mut state = self.state.lock();
         if refusing {
-            state.refusing.insert(id);
+            state.refusing_members.insert(id);
         } else {
-            state.refusing.remove(&id);
+            state.refusing_members.remove(&id);
         }
     }
 
     /// Resets the connections of `local` to `remote`. turmoil decides how the other end notices.
     pub(crate) fn reset(&self, local: Id, remote: Id) {
-        if let Some(open) = self.state.lock().resets.remove(&(local, remote)) {
-            open.cancel();
+        if let Some(reset_token) = self.state.lock().resets.remove(&(local, remote)) {
+            reset_token.cancel();
         }
     }
 
-    /// Waits for the time until a SYN is sent again.
+    /// Waits until the link lets a SYN through. Fails if the target member refuses connections.
     async fn wait_until_reachable(&self, from: Id, to: Id) -> io::Result<()> {
         loop {
             let changed = self.changed.notified();
             {
                 let state = self.state.lock();
-                if !state.closed.contains(&ordered(from, to)) {
-                    if state.refusing.contains(&to) {
+                if !state.blocked_links.contains(&link_key(from, to)) {
+                    if state.refusing_members.contains(&to) {
                         return Err(io::ErrorKind::ConnectionRefused.into());
                     }
                     return Ok(());
@@ -108,11 +108,11 @@ impl Network {
     fn wrap(&self, stream: TcpStream, local: Id, remote: Id) -> Socket {
         let mut state = self.state.lock();
         let token = state.resets.entry((local, remote)).or_default().clone();
-        state.connections += 1;
+        state.connection_count += 1;
         Socket {
             stream,
             reset: Box::pin(token.cancelled_owned()),
-            write_limit: WRITE_LIMITS[state.connections % WRITE_LIMITS.len()],
+            write_limit: WRITE_LIMITS[state.connection_count % WRITE_LIMITS.len()],
         }
     }
 }

@@ -26,12 +26,12 @@ pub(crate) struct Snapshots {
 struct Tally {
     sent: u64,
     /// Reports to raft: successful, failed.
-    reported: (u64, u64),
+    reports: (u64, u64),
     /// Results that the senders received: successful, failed.
     outcomes: (u64, u64),
 }
 
-fn count(pair: &mut (u64, u64), succeeded: bool) {
+fn count_outcome(pair: &mut (u64, u64), succeeded: bool) {
     *(if succeeded { &mut pair.0 } else { &mut pair.1 }) += 1;
 }
 
@@ -65,15 +65,15 @@ impl Snapshots {
     /// Checks a report to raft. Returns what is wrong, if anything.
     pub(crate) fn record_report(&mut self, flow: Flow, finished: bool) -> Option<&'static str> {
         let tally = self.tallies.entry(flow).or_default();
-        count(&mut tally.reported, finished);
-        (tally.reported.0 + tally.reported.1 > tally.sent).then_some("was reported too often")
+        count_outcome(&mut tally.reports, finished);
+        (tally.reports.0 + tally.reports.1 > tally.sent).then_some("was reported too often")
     }
 
     /// Checks the result that the sender of a snapshot received. Returns what is wrong, if anything.
     pub(crate) fn record_outcome(&mut self, stamp: Stamp, accepted: bool) -> Option<&'static str> {
-        count(&mut self.outcomes, accepted);
+        count_outcome(&mut self.outcomes, accepted);
         let flow = (stamp.from, stamp.to, stamp.incarnation);
-        count(
+        count_outcome(
             &mut self.tallies.entry(flow).or_default().outcomes,
             accepted,
         );
@@ -94,7 +94,7 @@ impl Snapshots {
             .filter(|((sender, _, sender_incarnation), tally)| {
                 let total = tally.outcomes.0 + tally.outcomes.1;
                 (*sender, *sender_incarnation) == (from, incarnation)
-                    && (tally.reported != tally.outcomes || total != tally.sent)
+                    && (tally.reports != tally.outcomes || total != tally.sent)
             });
         mismatched.map(|((_, to, _), _)| *to).collect()
     }
@@ -106,17 +106,17 @@ impl Snapshots {
 
     /// Transfers whose outcome is overdue.
     pub(crate) fn overdue(&mut self, now: u64) -> Vec<Stamp> {
-        let late = self
+        let overdue = self
             .in_flight
             .iter()
             .filter(|(_, since)| now > *since + REPORT_TIMEOUT_MS);
-        let late: Vec<Stamp> = late.map(|(stamp, _)| *stamp).collect();
-        self.in_flight.retain(|stamp, _| !late.contains(stamp));
-        late
+        let overdue: Vec<Stamp> = overdue.map(|(stamp, _)| *stamp).collect();
+        self.in_flight.retain(|stamp, _| !overdue.contains(stamp));
+        overdue
     }
 }
 
-/// The checks find each violation, and report nothing else.
+/// Tests that the checks detect each kind of violation and report no false positives.
 mod tests {
     use super::{
         super::{
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_complete_snapshot_with_one_report_is_no_violation() {
+    fn a_complete_snapshot_with_one_report_is_not_a_violation() {
         let count = count_violations(|ledger, stamp| {
             ledger
                 .record_snapshot_start(0, 2, &stamp.message())
@@ -147,50 +147,53 @@ mod tests {
             ledger.record_arrival(0, 2, &stamp.message());
             ledger.record_report(0, 1, 2, 1, true);
             ledger.record_outcome(0, stamp, true);
-            let failed = send_snapshot(ledger);
+            let failed_stamp = send_snapshot(ledger);
             ledger.record_report(0, 1, 2, 1, false);
-            ledger.record_outcome(0, failed, false);
+            ledger.record_outcome(0, failed_stamp, false);
             ledger.record_stop(0, 1, 1);
-            ledger.check_expected(REPORT_TIMEOUT_MS + 1, 1000);
+            ledger.check_deadlines(REPORT_TIMEOUT_MS + 1, 1000);
         });
         assert_eq!(count, 0);
     }
 
     #[test]
     fn a_wrong_or_misrouted_database_is_caught() {
-        let stored = |receiver, bytes: fn(&Stamp) -> Vec<u8>| {
+        let violations_for = |receiver, bytes: fn(&Stamp) -> Vec<u8>| {
             count_violations(|ledger, stamp| {
-                let started = ledger.record_snapshot_start(0, receiver, &stamp.message());
-                ledger.store(0, receiver, &started.unwrap(), &bytes(&stamp));
+                let started_stamp = ledger.record_snapshot_start(0, receiver, &stamp.message());
+                ledger.store(0, receiver, &started_stamp.unwrap(), &bytes(&stamp));
             })
         };
-        assert_eq!(stored(2, |stamp| stamp.database().to_vec()), 0);
-        assert_eq!(stored(3, |stamp| stamp.database().to_vec()), 1);
-        assert_eq!(stored(2, |stamp| [&stamp.database()[..], b"x"].concat()), 1);
-        let broken = count_violations(|ledger, mut stamp| {
+        assert_eq!(violations_for(2, |stamp| stamp.database().to_vec()), 0);
+        assert_eq!(violations_for(3, |stamp| stamp.database().to_vec()), 1);
+        assert_eq!(
+            violations_for(2, |stamp| [&stamp.database()[..], b"x"].concat()),
+            1
+        );
+        let failed_source = count_violations(|ledger, mut stamp| {
             while !stamp.source_fails() {
                 stamp = send_snapshot(ledger);
             }
             ledger.store(0, 2, &stamp, &stamp.database());
         });
-        assert_eq!(broken, 1);
+        assert_eq!(failed_source, 1);
     }
 
     #[test]
-    fn a_step_without_the_database_is_caught() {
+    fn a_snapshot_stepped_without_its_database_is_caught() {
         let count = count_violations(|ledger, stamp| ledger.record_arrival(0, 2, &stamp.message()));
         assert_eq!(count, 1);
     }
 
     #[test]
     fn too_many_and_too_few_reports_are_caught() {
-        let twice = count_violations(|ledger, _| {
+        let reported_twice = count_violations(|ledger, _| {
             ledger.record_report(0, 1, 2, 1, false);
             ledger.record_report(0, 1, 2, 1, false);
         });
         let never_stepped = count_violations(|ledger, stamp| ledger.record_outcome(0, stamp, true));
         let never_reported =
-            count_violations(|ledger, _| ledger.check_expected(REPORT_TIMEOUT_MS + 1, 1000));
+            count_violations(|ledger, _| ledger.check_deadlines(REPORT_TIMEOUT_MS + 1, 1000));
         let mismatched = count_violations(|ledger, stamp| {
             ledger.record_report(0, 1, 2, 1, true);
             ledger.record_outcome(0, stamp, false);
@@ -198,10 +201,16 @@ mod tests {
         });
         let killed = count_violations(|ledger, _| {
             ledger.record_kill(1);
-            ledger.check_expected(REPORT_TIMEOUT_MS + 1, 1000);
+            ledger.check_deadlines(REPORT_TIMEOUT_MS + 1, 1000);
         });
         assert_eq!(
-            (twice, never_stepped, never_reported, mismatched, killed),
+            (
+                reported_twice,
+                never_stepped,
+                never_reported,
+                mismatched,
+                killed
+            ),
             (1, 1, 1, 1, 0)
         );
     }

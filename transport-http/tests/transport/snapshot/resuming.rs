@@ -20,9 +20,9 @@ impl SnapshotSource for SeekableSource {
     }
 
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let read = io::Read::read(&mut self.0, buf)?;
-        self.1.fetch_add(read as u64, Relaxed);
-        Ok(read)
+        let len = io::Read::read(&mut self.0, buf)?;
+        self.1.fetch_add(len as u64, Relaxed);
+        Ok(len)
     }
 
     fn seek(&mut self, offset: u64) -> io::Result<()> {
@@ -35,7 +35,7 @@ impl SnapshotSource for SeekableSource {
     }
 }
 
-/// The committed databases. Each unfinished one holds a clone.
+/// Stores the committed databases. Each unfinished writer holds a clone of the sink.
 #[derive(Clone, Default)]
 struct MemorySink(Arc<Mutex<Vec<Vec<u8>>>>);
 
@@ -64,7 +64,7 @@ impl SnapshotWriter for MemoryWriter {
     }
 }
 
-fn member(net: &MemoryNetwork, id: u64, store: &MemorySink, compresses: bool) -> Member {
+fn start_member(net: &MemoryNetwork, id: u64, store: &MemorySink, compresses: bool) -> Member {
     let listener = listen(net, id);
     let configure = |config: &mut TransportConfig| {
         config.connector = Arc::new(net.clone());
@@ -76,11 +76,11 @@ fn member(net: &MemoryNetwork, id: u64, store: &MemorySink, compresses: bool) ->
 }
 
 /// Member 1 sends to member 2, which writes to the returned sink.
-fn pair(compresses: bool) -> (MemoryNetwork, Member, Member, MemorySink) {
+fn start_pair(compresses: bool) -> (MemoryNetwork, Member, Member, MemorySink) {
     let net = MemoryNetwork::default();
     let store = MemorySink::default();
-    let a = member(&net, 1, &MemorySink::default(), true);
-    let b = member(&net, 2, &store, compresses);
+    let a = start_member(&net, 1, &MemorySink::default(), true);
+    let b = start_member(&net, 2, &store, compresses);
     a.add_peer(&b);
     b.add_peer(&a);
     (net, a, b, store)
@@ -111,15 +111,15 @@ fn send(from: &Member, term: u64, content: &[u8]) -> (oneshot::Receiver<bool>, A
 #[tokio::test(start_paused = true)]
 async fn a_snapshot_resumes_after_each_disconnect_and_arrives_once() {
     for seed in 0..12 {
-        let (net, a, mut b, store) = pair(true);
-        let mut random = SmallRng::seed_from_u64(seed);
-        let content = random_bytes(seed, random.random_range(0..6 * RATE));
+        let (net, a, mut b, store) = start_pair(true);
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let content = random_bytes(seed, rng.random_range(0..6 * RATE));
         let (mut outcome, bytes_read) = send(&a, 1, &content);
         let mut disconnects = 0;
         let is_accepted = loop {
             tokio::select! {
                 is_accepted = &mut outcome => break is_accepted.unwrap(),
-                () = sleep(Duration::from_millis(random.random_range(1..2500))) => net.cut(),
+                () = sleep(Duration::from_millis(rng.random_range(1..2500))) => net.cut(),
             }
             disconnects += 1;
         };
@@ -139,7 +139,7 @@ async fn a_snapshot_resumes_after_each_disconnect_and_arrives_once() {
 
 #[tokio::test(start_paused = true)]
 async fn a_long_transfer_survives_two_consecutive_disconnects_and_a_late_one() {
-    let (net, a, _b, _) = pair(true);
+    let (net, a, _b, _) = start_pair(true);
     let (outcome, bytes_read) = send(&a, 1, &random_bytes(0, 70 * RATE));
     sleep(Duration::from_secs(1)).await;
     for _ in 0..2 {
@@ -152,8 +152,8 @@ async fn a_long_transfer_survives_two_consecutive_disconnects_and_a_late_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_response_is_repeated() {
-    let (net, a, mut b, store) = pair(true);
+async fn a_lost_response_is_repeated_without_delivering_the_snapshot_twice() {
+    let (net, a, mut b, store) = start_pair(true);
     b.raft.gate.forget_permits(usize::MAX);
     let (outcome, _) = send(&a, 1, b"database");
     sleep(Duration::from_secs(1)).await;
@@ -167,14 +167,16 @@ async fn a_lost_response_is_repeated() {
 
 #[tokio::test(start_paused = true)]
 async fn both_ends_export_progress_metrics() {
-    let (_net, a, b, _) = pair(true);
+    let (_net, a, b, _) = start_pair(true);
     let (outcome, _) = send(&a, 1, &random_bytes(0, 3 * RATE));
     let progress = |name: &str| {
-        let ends = [
+        let members = [
             (&a, "Remote=2,direction=send"),
             (&b, "Remote=1,direction=receive"),
         ];
-        ends.map(|(end, labels)| end.recorder.value(&format!("{name}{{{labels}}}")) as u64 / RATE)
+        members.map(|(member, labels)| {
+            member.recorder.value(&format!("{name}{{{labels}}}")) as u64 / RATE
+        })
     };
     sleep(Duration::from_secs(1)).await;
     assert_eq!(progress("rafthttp_snapshot_bytes"), [3, 3]);
@@ -184,35 +186,35 @@ async fn both_ends_export_progress_metrics() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_receiver_that_restarts_gets_the_database_from_its_beginning() {
-    let (net, a, b, store) = pair(true);
+async fn the_transfer_restarts_from_offset_zero_after_the_receiver_restarts() {
+    let (net, a, b, store) = start_pair(true);
     let content = random_bytes(0, 3 * RATE);
     let (outcome, _) = send(&a, 1, &content);
     sleep(Duration::from_secs(1)).await;
     net.cut();
     b.stop().await;
-    let _restarted = member(&net, 2, &store, true);
+    let _restarted = start_member(&net, 2, &store, true);
     assert!(outcome.await.unwrap());
     assert!(*store.0.lock().unwrap() == [content]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn both_ends_give_up_after_a_minute() {
-    let (net, a, b, store) = pair(true);
-    let idle = Arc::strong_count(&store.0);
+async fn sender_and_receiver_abort_an_interrupted_transfer_after_a_minute() {
+    let (net, a, b, store) = start_pair(true);
+    let baseline_refs = Arc::strong_count(&store.0);
     let (outcome, _) = send(&a, 1, &random_bytes(0, 3 * RATE));
     sleep(Duration::from_secs(1)).await;
     let dead_urls = ["http://127.0.0.1:9".to_owned()];
     a.transport.update_peer(b.id, &dead_urls).unwrap();
     net.cut();
     let started = Instant::now();
-    assert_eq!(Arc::strong_count(&store.0), idle + 1);
+    assert_eq!(Arc::strong_count(&store.0), baseline_refs + 1);
     assert!(!outcome.await.unwrap());
     assert!((60..=62).contains(&started.elapsed().as_secs()));
     sleep(Duration::from_secs(1)).await;
     assert_eq!(
         Arc::strong_count(&store.0),
-        idle,
+        baseline_refs,
         "the partial file is gone"
     );
 }
@@ -220,8 +222,8 @@ async fn both_ends_give_up_after_a_minute() {
 #[tokio::test(start_paused = true)]
 async fn the_snapshot_of_the_later_term_wins() {
     for terms in [[1, 2], [2, 1]] {
-        let (net, a, b, store) = pair(true);
-        let c = member(&net, 3, &MemorySink::default(), true);
+        let (net, a, b, store) = start_pair(true);
+        let c = start_member(&net, 3, &MemorySink::default(), true);
         c.add_peer(&b);
         let contents = terms.map(|term| random_bytes(term, 3 * RATE));
         let (first, _) = send(&a, terms[0], &contents[0]);
@@ -238,7 +240,7 @@ async fn the_snapshot_of_the_later_term_wins() {
 #[tokio::test(start_paused = true)]
 async fn a_slow_link_uses_compression_if_the_receiver_supports_it() {
     for (compresses, seconds) in [(true, 0..1), (false, 7..9)] {
-        let (_net, a, _b, store) = pair(compresses);
+        let (_net, a, _b, store) = start_pair(compresses);
         let content = Database::content(8 * RATE);
         let started = Instant::now();
         assert!(send(&a, 1, &content).0.await.unwrap());
@@ -254,20 +256,20 @@ async fn a_slow_link_uses_compression_if_the_receiver_supports_it() {
 #[tokio::test(start_paused = true)]
 async fn a_snapshot_pauses_without_a_leader_and_resumes_when_its_sender_is_reelected() {
     for seed in 0..12 {
-        let (_net, a, mut b, store) = pair(true);
-        let mut random = SmallRng::seed_from_u64(seed);
+        let (_net, a, mut b, store) = start_pair(true);
+        let mut rng = SmallRng::seed_from_u64(seed);
         let content = random_bytes(seed, 6 * RATE);
-        let set_leader = |term, id| [&a, &b].map(|end| end.transport.set_leader(term, id));
+        let set_leader = |term, id| [&a, &b].map(|member| member.transport.set_leader(term, id));
         let (mut outcome, bytes_read) = send(&a, 1, &content);
         let mut term = 1;
         let is_accepted = loop {
             tokio::select! {
                 is_accepted = &mut outcome => break is_accepted.unwrap(),
-                () = sleep(Duration::from_millis(random.random_range(1..2500))) => {}
+                () = sleep(Duration::from_millis(rng.random_range(1..2500))) => {}
             }
             set_leader(term, None);
             let before = bytes_read.load(Relaxed);
-            sleep(Duration::from_secs(random.random_range(0..9))).await;
+            sleep(Duration::from_secs(rng.random_range(0..9))).await;
             assert_eq!(bytes_read.load(Relaxed), before, "seed {seed}");
             term += 1;
             set_leader(term, Some(a.id));
@@ -285,8 +287,8 @@ async fn a_snapshot_pauses_without_a_leader_and_resumes_when_its_sender_is_reele
 #[tokio::test(start_paused = true)]
 async fn a_transfer_is_aborted_when_another_member_becomes_leader() {
     for sender_knows in [true, false] {
-        let (_net, a, b, store) = pair(true);
-        let idle = Arc::strong_count(&store.0);
+        let (_net, a, b, store) = start_pair(true);
+        let baseline_refs = Arc::strong_count(&store.0);
         let (outcome, bytes_read) = send(&a, 1, &random_bytes(0, 9 * RATE));
         sleep(Duration::from_secs(1)).await;
         if sender_knows {
@@ -297,7 +299,7 @@ async fn a_transfer_is_aborted_when_another_member_becomes_leader() {
         sleep(Duration::from_millis(1)).await;
         assert_eq!(
             Arc::strong_count(&store.0),
-            idle,
+            baseline_refs,
             "the partial file is gone"
         );
         assert!(!outcome.await.unwrap() && bytes_read.load(Relaxed) < 3 * RATE);

@@ -1,4 +1,4 @@
-//! Sending snapshots: their content, deadlines, and the number of concurrent ones.
+//! Tests for sending snapshots: content, timeouts and concurrency limits.
 
 use super::*;
 use crate::common::raw::fake_peer;
@@ -8,11 +8,11 @@ use crate::common::raw::fake_peer;
 async fn a_database_arrives_intact() {
     const BYTES: u64 = 3_000_001;
     let dir = tempfile::tempdir().unwrap();
-    let (mut a, mut b) = pair(dir.path(), |_| {}).await;
-    let (out, done) = outgoing(snapshot(1, 2, 0x1c27), Database::with_len(BYTES));
-    let total = out.total_bytes() as f64;
-    a.transport.send_snapshot(out);
-    assert!(accepted(done).await);
+    let (mut a, mut b) = start_pair(dir.path(), |_| {}).await;
+    let (outgoing_snapshot, done) = outgoing(snapshot(1, 2, 0x1c27), Database::with_len(BYTES));
+    let total = outgoing_snapshot.total_bytes() as f64;
+    a.transport.send_snapshot(outgoing_snapshot);
+    assert!(was_accepted(done).await);
     a.expect_snapshot_report(2, SnapshotStatus::Finish).await;
     assert_eq!(b.next_message().await, snapshot(1, 2, 0x1c27));
     assert_eq!(file_names(dir.path()), ["0000000000001c27.snap.db"]);
@@ -48,7 +48,7 @@ async fn a_database_arrives_intact() {
     assert!(b.metric("etcd_network_peer_received_bytes_total{From=1}") >= total);
     // The same snapshot again: the existing file is kept.
     let done = a.send_snapshot(snapshot(1, 2, 0x1c27), Database::with_len(10));
-    assert!(accepted(done).await);
+    assert!(was_accepted(done).await);
     assert_eq!(
         fs::metadata(dir.path().join("0000000000001c27.snap.db"))
             .unwrap()
@@ -58,7 +58,7 @@ async fn a_database_arrives_intact() {
     assert_eq!(file_names(dir.path()).len(), 1);
     // An empty database is accepted. In the other direction, the receiver accepts no snapshots.
     let done = a.send_snapshot(snapshot(1, 2, 9), Database::with_len(0));
-    assert!(accepted(done).await);
+    assert!(was_accepted(done).await);
     assert_eq!(
         fs::metadata(dir.path().join("0000000000000009.snap.db"))
             .unwrap()
@@ -66,36 +66,39 @@ async fn a_database_arrives_intact() {
         0
     );
     let done = b.send_snapshot(snapshot(2, 1, 9), Database::with_len(10));
-    assert!(!accepted(done).await);
+    assert!(!was_accepted(done).await);
     a.stop().await;
     b.stop().await;
 }
 
 #[tokio::test]
 async fn a_database_with_the_wrong_length_is_not_stored() {
-    for (announced, actual, error) in [
+    for (declared_len, actual_len, error) in [
         (1_000_000, 999_999, None),
         (1_000_000, 1_000_001, None),
         (1_000_000, 700_000, Some("disk on fire")),
         (10, 0, Some("disk on fire")),
     ] {
         let dir = tempfile::tempdir().unwrap();
-        let (mut a, b) = pair(dir.path(), |_| {}).await;
+        let (mut a, b) = start_pair(dir.path(), |_| {}).await;
         let done = a.send_snapshot(
             snapshot(1, 2, 7),
             Database {
-                announced,
-                actual,
+                declared_len,
+                actual_len,
                 error,
                 offset: 0,
             },
         );
-        assert!(!accepted(done).await, "{announced} {actual} {error:?}");
+        assert!(
+            !was_accepted(done).await,
+            "{declared_len} {actual_len} {error:?}"
+        );
         assert_eq!(a.next_report().await, Report::Unreachable(MemberId(2)));
         a.expect_snapshot_report(2, SnapshotStatus::Failure).await;
         assert_eq!(a.metric("etcd_network_snapshot_send_failures{To=2}"), 1.0);
         // If the database has no bytes, the request may never be sent.
-        if actual > 0 {
+        if actual_len > 0 {
             b.wait_for_metric("etcd_network_snapshot_receive_failures{From=1}", 1.0)
                 .await;
         }
@@ -113,11 +116,11 @@ async fn a_database_with_the_wrong_length_is_not_stored() {
 async fn an_undeliverable_snapshot_is_reported_as_failed() {
     let mut a = Member::start(1).await;
     let done = a.send_snapshot(snapshot(1, 9, 7), Database::with_len(10));
-    assert!(!accepted(done).await);
+    assert!(!was_accepted(done).await);
     a.expect_snapshot_report(9, SnapshotStatus::Failure).await;
     a.add_peer_at_port(9, 1);
     let done = a.send_snapshot(snapshot(1, 9, 7), Database::with_len(10));
-    assert!(!accepted(done).await);
+    assert!(!was_accepted(done).await);
     assert_eq!(a.next_report().await, Report::Unreachable(MemberId(9)));
     a.expect_snapshot_report(9, SnapshotStatus::Failure).await;
     a.stop().await;
@@ -134,7 +137,7 @@ async fn concurrent_snapshot_sends_are_limited_per_peer_and_in_total() {
     for (to, is_rejected) in [(2, false), (2, true), (3, false), (4, true)] {
         let done = a.send_snapshot(snapshot(1, to, 7), Database::with_len(10));
         if is_rejected {
-            assert!(!accepted(done).await);
+            assert!(!was_accepted(done).await);
             a.expect_snapshot_report(to, SnapshotStatus::Failure).await;
         } else {
             in_flight.push(done);
@@ -143,7 +146,7 @@ async fn concurrent_snapshot_sends_are_limited_per_peer_and_in_total() {
     // Stopping aborts the running transfers.
     a.transport.stop().await;
     for done in in_flight {
-        assert!(!accepted(done).await);
+        assert!(!was_accepted(done).await);
     }
     a.stop().await;
 }
@@ -151,7 +154,7 @@ async fn concurrent_snapshot_sends_are_limited_per_peer_and_in_total() {
 #[tokio::test]
 async fn a_snapshot_with_a_newer_term_aborts_the_old_transfer() {
     // The peer accepts connections but never reads the snapshot.
-    let (_silent, urls) = fake_peer().await;
+    let (_silent_listener, urls) = fake_peer().await;
     let a = Member::start(1).await;
     a.transport.add_peer(MemberId(2), &urls).unwrap();
     let snapshot_with_term = |term| {
@@ -165,14 +168,14 @@ async fn a_snapshot_with_a_newer_term_aborts_the_old_transfer() {
     };
     let (old, mut old_done) = snapshot_with_term(5);
     a.transport.send_snapshot(old);
-    let (same, done) = snapshot_with_term(5);
-    a.transport.send_snapshot(same);
-    assert!(!accepted(done).await);
+    let (same_term, done) = snapshot_with_term(5);
+    a.transport.send_snapshot(same_term);
+    assert!(!was_accepted(done).await);
     assert!(old_done.try_recv().is_err(), "the old one goes on");
     let (newer, done) = snapshot_with_term(6);
     a.transport.send_snapshot(newer);
-    assert!(!accepted(done).await);
-    assert!(!accepted(old_done).await);
+    assert!(!was_accepted(done).await);
+    assert!(!was_accepted(old_done).await);
     a.stop().await;
 }
 
@@ -224,7 +227,7 @@ async fn the_snapshot_request_matches_etcd() {
         "failed to save KV snapshot (disk full)\n",
     ))
     .await;
-    assert!(!accepted(done).await);
+    assert!(!was_accepted(done).await);
     assert_eq!(a.next_report().await, Report::Unreachable(MemberId(2)));
     a.expect_snapshot_report(2, SnapshotStatus::Failure).await;
     a.stop().await;
@@ -239,7 +242,7 @@ async fn a_send_times_out_if_the_receiver_does_not_respond() {
     let a = Member::start_with(1, short_response_timeout).await;
     a.transport.add_peer(MemberId(2), &urls).unwrap();
     let done = a.send_snapshot(snapshot(1, 2, 7), Database::with_len(10));
-    assert!(!accepted(done).await);
+    assert!(!was_accepted(done).await);
     a.stop().await;
 }
 
@@ -249,7 +252,7 @@ async fn a_send_times_out_if_the_receiver_does_not_read() {
     let a = Member::start_with(1, common::short_timeouts).await;
     a.transport.add_peer(MemberId(2), &urls).unwrap();
     let done = a.send_snapshot(snapshot(1, 2, 7), Database::with_len(64 << 20));
-    assert!(!accepted(done).await);
+    assert!(!was_accepted(done).await);
     a.stop().await;
 }
 
@@ -283,23 +286,23 @@ async fn a_stuck_database_read_times_out_and_holds_its_slot_until_its_thread_exi
         source: Box::new(StuckSource(release_rx)),
         done: Some(done),
     });
-    assert!(!accepted(done_rx).await);
-    let failed = Report::Snapshot(MemberId(2), SnapshotStatus::Failure);
-    while a.next_report().await != failed {}
+    assert!(!was_accepted(done_rx).await);
+    let failure_report = Report::Snapshot(MemberId(2), SnapshotStatus::Failure);
+    while a.next_report().await != failure_report {}
     // The reading thread still hangs, so a second one must not start.
     let done = a.send_snapshot(snapshot(1, 2, 8), Database::with_len(10));
-    assert!(!accepted(done).await);
+    assert!(!was_accepted(done).await);
     drop(release);
-    let sent = async {
+    let send_until_accepted = async {
         loop {
             let done = a.send_snapshot(snapshot(1, 2, 9), Database::with_len(10));
-            if accepted(done).await {
+            if was_accepted(done).await {
                 break;
             }
             tokio::task::yield_now().await;
         }
     };
-    with_timeout("a snapshot after that", sent).await;
+    with_timeout("a snapshot after that", send_until_accepted).await;
     a.stop().await;
     b.stop().await;
 }
@@ -316,7 +319,7 @@ async fn snapshots_are_sent_at_the_configured_rate() {
     b.add_peer(&a);
     let started = std::time::Instant::now();
     let done = a.send_snapshot(snapshot(1, 2, 7), Database::with_len(300 << 10));
-    assert!(accepted(done).await);
+    assert!(was_accepted(done).await);
     // A quarter of a second's worth of bytes is sent immediately, and the rest at the configured rate.
     assert!(started.elapsed() >= Duration::from_millis(240));
     a.stop().await;

@@ -38,9 +38,9 @@ async fn accepts_the_same_certificates_as_etcd() {
     let files = TlsFiles::new(&authority, LEAF);
     let forms = forms::all();
     let default_ca_pem = std::fs::read_to_string(files.path("ca.pem")).unwrap();
-    let trusted: String = forms.iter().map(|form| &form.trusted[..]).collect();
+    let trusted_pem: String = forms.iter().map(|form| &form.trusted[..]).collect();
     let client_settings = TlsSettings {
-        trusted_ca_file: Some(files.write("all.pem", default_ca_pem + &trusted)),
+        trusted_ca_file: Some(files.write("all.pem", default_ca_pem + &trusted_pem)),
         ..files.settings()
     };
     let peer_port = TlsSettings {
@@ -68,17 +68,17 @@ async fn accepts_the_same_certificates_as_etcd() {
         };
         let presenter = Tls::load_with(presenter, &SharedRecorder::default(), None);
         let presenter = presenter.unwrap_or_else(|error| panic!("{name}: {error}"));
-        let (_, accepted) = handshake(&presenter, &peer_port).await;
-        if accepted.is_ok() != form.accepted_from_member {
-            mismatches.push(format!("from a member, {name}: {:?}", accepted.err()));
+        let (_, result) = handshake(&presenter, &peer_port).await;
+        if result.is_ok() != form.accepted_from_member {
+            mismatches.push(format!("from a member, {name}: {:?}", result.err()));
         }
-        let (_, accepted) = handshake(&presenter, &client_port).await;
-        if accepted.is_ok() != form.accepted_from_client {
-            mismatches.push(format!("from a client, {name}: {:?}", accepted.err()));
+        let (_, result) = handshake(&presenter, &client_port).await;
+        if result.is_ok() != form.accepted_from_client {
+            mismatches.push(format!("from a client, {name}: {:?}", result.err()));
         }
-        let (accepted, _) = handshake(&client, &presenter).await;
-        if accepted.is_ok() != form.accepted_from_server {
-            mismatches.push(format!("from a server, {name}: {:?}", accepted.err()));
+        let (result, _) = handshake(&client, &presenter).await;
+        if result.is_ok() != form.accepted_from_server {
+            mismatches.push(format!("from a server, {name}: {:?}", result.err()));
         }
         if let Err(error) = handshake(&non_verifying, &presenter).await.0 {
             mismatches.push(format!("without verification, {name}: {error}"));
@@ -107,7 +107,7 @@ async fn a_common_name_is_decoded_by_its_tag() {
             allowed_cns: vec!["root".into()],
             ..files.settings()
         };
-        let (_, accepted) = handshake(&load(client), &load(server)).await;
-        assert_eq!(accepted.is_ok(), is_root, "{name}: {:?}", accepted.err());
+        let (_, result) = handshake(&load(client), &load(server)).await;
+        assert_eq!(result.is_ok(), is_root, "{name}: {:?}", result.err());
     }
 }

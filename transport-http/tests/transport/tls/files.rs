@@ -19,42 +19,46 @@ use super::{
 
 #[tokio::test]
 async fn changed_files_apply_from_the_next_handshake_and_broken_ones_are_ignored() {
-    let before = Authority::new("before");
-    let after = Authority::new("after");
-    let files = TlsFiles::new(&before, LEAF);
+    let old_ca = Authority::new("before");
+    let new_ca = Authority::new("after");
+    let files = TlsFiles::new(&old_ca, LEAF);
     let member = tls_member(1, files.settings()).await;
-    let old = TlsFiles::new(&before, LEAF);
-    let new = TlsFiles::new(&after, LEAF);
-    let old = TlsClient::new(old.settings());
-    let new = TlsClient::new(new.settings());
-    old.assert_accepted(&member).await;
+    let old_files = TlsFiles::new(&old_ca, LEAF);
+    let new_files = TlsFiles::new(&new_ca, LEAF);
+    let old_client = TlsClient::new(old_files.settings());
+    let new_client = TlsClient::new(new_files.settings());
+    old_client.assert_accepted(&member).await;
 
     // With a mismatched key, a truncated file or a missing file, the old certificates stay in use.
     let key = fs::read(files.path("key.pem")).unwrap();
-    files.write("key.pem", before.issue(LEAF).1);
-    old.assert_accepted(&member).await;
+    files.write("key.pem", old_ca.issue(LEAF).1);
+    old_client.assert_accepted(&member).await;
     files.write("key.pem", &key[..key.len() / 2]);
-    old.assert_accepted(&member).await;
+    old_client.assert_accepted(&member).await;
     fs::remove_file(files.path("key.pem")).unwrap();
-    old.assert_accepted(&member).await;
-    new.assert_rejects(&url(&member), "unknown_authority").await;
+    old_client.assert_accepted(&member).await;
+    new_client
+        .assert_rejects(&url(&member), "unknown_authority")
+        .await;
 
-    files.replace(&after, LEAF);
-    new.assert_accepted(&member).await;
-    old.assert_rejects(&url(&member), "unknown_authority").await;
+    files.replace(&new_ca, LEAF);
+    new_client.assert_accepted(&member).await;
+    old_client
+        .assert_rejects(&url(&member), "unknown_authority")
+        .await;
     member.stop().await;
 }
 
 #[tokio::test]
 async fn a_half_written_ca_file_does_not_replace_the_last_good_one() {
     let authority = Authority::new("ca");
-    let other = Authority::new("other");
+    let other_ca = Authority::new("other");
     let files = TlsFiles::new(&authority, LEAF);
     let member = tls_member(1, files.settings()).await;
     let client = TlsFiles::new(&authority, LEAF);
     let client = TlsClient::new(client.settings());
-    let half = &authority.pem()[..100];
-    files.write("ca.pem", other.pem() + half);
+    let truncated_pem = &authority.pem()[..100];
+    files.write("ca.pem", other_ca.pem() + truncated_pem);
     client.assert_accepted(&member).await;
     member.stop().await;
 
@@ -63,7 +67,7 @@ async fn a_half_written_ca_file_does_not_replace_the_last_good_one() {
     client
         .assert_rejected_by(&member, "unknown_authority")
         .await;
-    files.write("ca.pem", authority.pem() + half);
+    files.write("ca.pem", authority.pem() + truncated_pem);
     client.assert_accepted(&member).await;
     member.stop().await;
 }
@@ -89,7 +93,7 @@ async fn a_new_revocation_list_applies_even_while_the_key_is_unusable() {
             Some(file) => fs::write(files.path("crl"), file).unwrap(),
             None => fs::remove_file(files.path("crl")).unwrap(),
         }
-        // Whichever handshake reads the file, the other one must not use the previous list meanwhile.
+        // Whichever handshake reloads the file, the concurrent one must not use the previous CRL.
         let (other, revoked) = tokio::join!(other.probe(&url), revoked.probe(&url));
         let expected = (list.admits_others, list.admits_revoked);
         assert_eq!(
@@ -106,11 +110,11 @@ async fn a_new_revocation_list_applies_even_while_the_key_is_unusable() {
 async fn an_unusable_revocation_list_does_not_block_outgoing_connections() {
     let authority = Authority::new("ca");
     let serial = REVOKED;
-    let revoked = TlsFiles::new(&authority, Leaf { serial, ..LEAF });
-    let good = TlsFiles::new(&authority, LEAF);
+    let revoked_files = TlsFiles::new(&authority, Leaf { serial, ..LEAF });
+    let valid_files = TlsFiles::new(&authority, LEAF);
     let members = [
-        tls_member(1, good.settings()).await,
-        tls_member(2, revoked.settings()).await,
+        tls_member(1, valid_files.settings()).await,
+        tls_member(2, revoked_files.settings()).await,
     ];
     let files = TlsFiles::new(&authority, LEAF);
     let client = TlsClient::new(TlsSettings {
@@ -149,7 +153,7 @@ async fn a_certificate_and_a_key_that_only_rustls_can_read_still_load() {
 }
 
 #[tokio::test]
-async fn a_revocation_list_may_have_version_1() {
+async fn a_version_1_crl_is_supported() {
     let authority = Authority::new("ca");
     let files = TlsFiles::new(&authority, LEAF);
     let mut parts = Vec::<Any>::from_der(&authority.revoke(&[LEAF.serial]).1).unwrap();
@@ -192,9 +196,9 @@ fn an_oversized_revocation_list_is_rejected() {
 
 #[tokio::test]
 async fn handshakes_do_not_check_the_files_within_the_reload_interval() {
-    let before = Authority::new("before");
-    let after = Authority::new("after");
-    let files = TlsFiles::new(&before, LEAF);
+    let old_ca = Authority::new("before");
+    let new_ca = Authority::new("after");
+    let files = TlsFiles::new(&old_ca, LEAF);
     let recorder = SharedRecorder::default();
     let hour = Some(Duration::from_secs(3600));
     let tls = Tls::load_with(files.settings(), &recorder, hour).unwrap();
@@ -202,8 +206,8 @@ async fn handshakes_do_not_check_the_files_within_the_reload_interval() {
     let address = listener.local_addr().unwrap();
     let acceptor = TlsAcceptor::new(listener, tls);
     let member = Member::start_on(1, address, acceptor, |_| {}, Arc::new(NoSnapshots));
-    let client = TlsClient::new(TlsFiles::new(&before, LEAF).settings());
-    files.replace(&after, LEAF);
+    let client = TlsClient::new(TlsFiles::new(&old_ca, LEAF).settings());
+    files.replace(&new_ca, LEAF);
     for _ in 0..3 {
         client.assert_accepted(&member).await;
     }
@@ -233,12 +237,12 @@ async fn auto_tls_certificates_are_reused_and_trust_any_peer() {
         (mode("cert.pem"), mode("key.pem"), mode("")),
         (0o644, 0o600, 0o700)
     );
-    let generated = fs::read(path("cert.pem")).unwrap();
+    let original_cert = fs::read(path("cert.pem")).unwrap();
     generate("a", 2).unwrap();
-    assert_eq!(fs::read(path("cert.pem")).unwrap(), generated);
+    assert_eq!(fs::read(path("cert.pem")).unwrap(), original_cert);
     fs::write(path("key.pem"), "of a kind that cannot be used").unwrap();
     generate("a", 2).unwrap();
-    assert_ne!(fs::read(path("cert.pem")).unwrap(), generated);
+    assert_ne!(fs::read(path("cert.pem")).unwrap(), original_cert);
     assert!(matches!(generate("c", 0), Err(TlsError::Validity)));
     assert!(matches!(
         generate("c", 291),

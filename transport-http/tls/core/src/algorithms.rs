@@ -18,7 +18,7 @@ use rustls::{
     crypto::WebPkiSupportedAlgorithms,
     pki_types::{AlgorithmIdentifier, InvalidSignature, SignatureVerificationAlgorithm, alg_id},
 };
-use webpki::ring as usual;
+use webpki::ring as ring_algorithms;
 
 use super::fields::AlgorithmBytes;
 
@@ -26,16 +26,16 @@ use super::fields::AlgorithmBytes;
 /// algorithm listed for a scheme.
 pub(super) static ALGORITHMS: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorithms {
     all: &[
-        usual::ECDSA_P256_SHA256,
-        usual::ECDSA_P256_SHA384,
+        ring_algorithms::ECDSA_P256_SHA256,
+        ring_algorithms::ECDSA_P256_SHA384,
         &P256_SHA512,
-        usual::ECDSA_P384_SHA256,
-        usual::ECDSA_P384_SHA384,
+        ring_algorithms::ECDSA_P384_SHA256,
+        ring_algorithms::ECDSA_P384_SHA384,
         &P384_SHA512,
         &P521_SHA256,
         &P521_SHA384,
         &P521_SHA512,
-        usual::ED25519,
+        ring_algorithms::ED25519,
         &PSS_SHA256,
         &PSS_SHA384,
         &PSS_SHA512,
@@ -47,16 +47,16 @@ pub(super) static ALGORITHMS: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorit
         (
             SignatureScheme::ECDSA_NISTP384_SHA384,
             &[
-                usual::ECDSA_P384_SHA384,
-                usual::ECDSA_P256_SHA384,
+                ring_algorithms::ECDSA_P384_SHA384,
+                ring_algorithms::ECDSA_P256_SHA384,
                 &P521_SHA384,
             ],
         ),
         (
             SignatureScheme::ECDSA_NISTP256_SHA256,
             &[
-                usual::ECDSA_P256_SHA256,
-                usual::ECDSA_P384_SHA256,
+                ring_algorithms::ECDSA_P256_SHA256,
+                ring_algorithms::ECDSA_P384_SHA256,
                 &P521_SHA256,
             ],
         ),
@@ -64,7 +64,7 @@ pub(super) static ALGORITHMS: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorit
             SignatureScheme::ECDSA_NISTP521_SHA512,
             &[&P521_SHA512, &P384_SHA512, &P256_SHA512],
         ),
-        (SignatureScheme::ED25519, &[usual::ED25519]),
+        (SignatureScheme::ED25519, &[ring_algorithms::ED25519]),
         (SignatureScheme::RSA_PSS_SHA512, &[&PSS_SHA512]),
         (SignatureScheme::RSA_PSS_SHA384, &[&PSS_SHA384]),
         (SignatureScheme::RSA_PSS_SHA256, &[&PSS_SHA256]),
@@ -83,27 +83,27 @@ pub(super) fn unsupported(
 }
 
 static PSS_SHA256: Rsa = Rsa {
-    ring_verifier: usual::RSA_PSS_2048_8192_SHA256_LEGACY_KEY,
+    ring_verifier: ring_algorithms::RSA_PSS_2048_8192_SHA256_LEGACY_KEY,
     fallback_verifier: PublicKey::pss_verify::<Sha256>,
 };
 static PSS_SHA384: Rsa = Rsa {
-    ring_verifier: usual::RSA_PSS_2048_8192_SHA384_LEGACY_KEY,
+    ring_verifier: ring_algorithms::RSA_PSS_2048_8192_SHA384_LEGACY_KEY,
     fallback_verifier: PublicKey::pss_verify::<Sha384>,
 };
 static PSS_SHA512: Rsa = Rsa {
-    ring_verifier: usual::RSA_PSS_2048_8192_SHA512_LEGACY_KEY,
+    ring_verifier: ring_algorithms::RSA_PSS_2048_8192_SHA512_LEGACY_KEY,
     fallback_verifier: PublicKey::pss_verify::<Sha512>,
 };
 static PKCS1_SHA256: Rsa = Rsa {
-    ring_verifier: usual::RSA_PKCS1_2048_8192_SHA256,
+    ring_verifier: ring_algorithms::RSA_PKCS1_2048_8192_SHA256,
     fallback_verifier: PublicKey::pkcs1v15_verify::<Sha256>,
 };
 static PKCS1_SHA384: Rsa = Rsa {
-    ring_verifier: usual::RSA_PKCS1_2048_8192_SHA384,
+    ring_verifier: ring_algorithms::RSA_PKCS1_2048_8192_SHA384,
     fallback_verifier: PublicKey::pkcs1v15_verify::<Sha384>,
 };
 static PKCS1_SHA512: Rsa = Rsa {
-    ring_verifier: usual::RSA_PKCS1_2048_8192_SHA512,
+    ring_verifier: ring_algorithms::RSA_PKCS1_2048_8192_SHA512,
     fallback_verifier: PublicKey::pkcs1v15_verify::<Sha512>,
 };
 

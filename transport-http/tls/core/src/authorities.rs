@@ -147,9 +147,9 @@ impl<'a> Search<'a> {
         for (issuer, is_trusted) in issuers {
             let remaining = self.remaining_issuers.checked_sub(1);
             self.remaining_issuers = remaining.ok_or(ChainError::TooManyIssuers)?;
-            let link = chain::check_issuer(issuer, is_trusted, &partial_chain)
+            let issuer_check = chain::check_issuer(issuer, is_trusted, &partial_chain)
                 .and_then(|()| chain::check_certificate(issuer, self.now));
-            let outcome = link.and_then(|()| match is_trusted {
+            let outcome = issuer_check.and_then(|()| match is_trusted {
                 true => chain::check_chain(leaf, intermediates, issuer, self.purpose),
                 false => self.extend_chain(leaf, &[intermediates, &[issuer]].concat()),
             });
@@ -187,15 +187,15 @@ mod tests {
     fn an_unparsable_authority_does_not_affect_the_others() {
         let mut params = authority();
         let key = KeyPair::generate().unwrap();
-        let readable = params.self_signed(&key).unwrap().der().clone();
+        let parsable_cert = params.self_signed(&key).unwrap().der().clone();
         // An extended key usage that is not a sequence.
         let usage = CustomExtension::from_oid_content(&[2, 5, 29, 37], vec![5, 0]);
         params.custom_extensions.push(usage);
-        let unreadable = params.self_signed(&key).unwrap().der().clone();
+        let unparsable_cert = params.self_signed(&key).unwrap().der().clone();
 
         let mut authorities = Authorities::default();
-        assert!(authorities.add(unreadable).is_err());
-        authorities.add(readable).unwrap();
+        assert!(authorities.add(unparsable_cert).is_err());
+        authorities.add(parsable_cert).unwrap();
         let leaf = member(&Issuer::new(authority(), key));
         let result = authorities.verify(Purpose::Server, &leaf, &[], UnixTime::now());
         assert_eq!(result, Ok(()));
@@ -229,19 +229,22 @@ mod tests {
         let trusted = root.self_signed(&root_key).unwrap().der().clone();
         authorities.add(trusted).unwrap();
 
-        let mut named = CertificateParams::new(["twin".into()]).unwrap();
-        named.is_ca = authority().is_ca;
-        let plain = authority().self_signed(&key).unwrap().der().clone();
-        let named = named.self_signed(&key).unwrap().der().clone();
-        let by_root = authority().signed_by(&key, &Issuer::new(root, root_key));
-        let by_root = by_root.unwrap().der().clone();
+        let mut san_params = CertificateParams::new(["twin".into()]).unwrap();
+        san_params.is_ca = authority().is_ca;
+        let without_san = authority().self_signed(&key).unwrap().der().clone();
+        let with_san = san_params.self_signed(&key).unwrap().der().clone();
+        let signed_by_root = authority().signed_by(&key, &Issuer::new(root, root_key));
+        let signed_by_root = signed_by_root.unwrap().der().clone();
         let leaf = member(&Issuer::new(authority(), key));
         let verify = |intermediates: [_; 3]| {
             authorities.verify(Purpose::Server, &leaf, &intermediates, UnixTime::now())
         };
-        assert_eq!(verify([&by_root, &plain, &named].map(Clone::clone)), Ok(()));
         assert_eq!(
-            verify([plain, named, by_root]),
+            verify([&signed_by_root, &without_san, &with_san].map(Clone::clone)),
+            Ok(())
+        );
+        assert_eq!(
+            verify([without_san, with_san, signed_by_root]),
             Err(ChainError::TooManyIssuers)
         );
     }

@@ -62,9 +62,9 @@ impl TlsSettings {
             self_signed: true,
             ..TlsSettings::default()
         };
-        let usable = FileContents::read(&settings)
+        let load_result = FileContents::read(&settings)
             .and_then(|contents| TlsConfigs::build(&settings, &contents, None).map(drop));
-        match usable {
+        match load_result {
             Ok(()) => return Ok(settings),
             Err(TlsError::Read { source, .. }) if source.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {

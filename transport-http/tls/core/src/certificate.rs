@@ -74,13 +74,13 @@ pub(super) fn serial(certificate: &[u8]) -> Result<Vec<u8>, ParseError> {
 /// Returns a certificate field by its position, counted from the field after the version. Fields are located this way
 /// because `x509_cert` cannot fully parse some certificates, such as those dated before 1970.
 fn field(certificate: &[u8], position: usize) -> der::Result<Any> {
-    let missing = || der::Tag::Sequence.value_error();
+    let missing_field_error = || der::Tag::Sequence.value_error();
     let parts = Vec::<Any>::from_der(certificate)?;
-    let fields: Vec<Any> = parts.first().ok_or_else(missing)?.decode_as()?;
+    let fields: Vec<Any> = parts.first().ok_or_else(missing_field_error)?.decode_as()?;
     let mut fields = fields
         .into_iter()
         .skip_while(|field| field.tag().is_context_specific());
-    Ok(fields.nth(position).ok_or_else(missing)?)
+    Ok(fields.nth(position).ok_or_else(missing_field_error)?)
 }
 
 #[cfg(test)]
@@ -151,8 +151,8 @@ mod tests {
         let key = KeyPair::generate().unwrap();
         let certificate = params().self_signed(&key).unwrap();
         let der = certificate.der();
-        for cut in 0..der.len() {
-            assert!(CertificateNames::read(&der[..cut]).is_err() && serial(&der[..cut]).is_err());
+        for len in 0..der.len() {
+            assert!(CertificateNames::read(&der[..len]).is_err() && serial(&der[..len]).is_err());
         }
     }
 }

@@ -129,7 +129,7 @@ pub(super) fn check_issuer(
         .filter(|_| !is_repeated)
         .ok_or(ChainError::UnknownIssuer)?;
     // Certificates before version 3 have no basic constraints extension to mark a CA.
-    let is_authority = issuer.is_authority || (is_trusted && issuer.version < 3);
+    let is_authority = issuer.is_ca || (is_trusted && issuer.version < 3);
     if !is_authority || issuer.forbids_cert_signing {
         return Err(ChainError::NotAuthorizedToSign);
     }
@@ -145,21 +145,21 @@ pub(super) fn check_issuer(
 }
 
 fn check_signature(
-    signed: &ParsedCertificate<'_>,
+    certificate: &ParsedCertificate<'_>,
     issuer: &ParsedCertificate<'_>,
 ) -> Result<(), ChainError> {
-    let signature = &signed.signature;
+    let signature = &certificate.signature;
     let key = &issuer.key;
     let id = signature_id::canonical(signature.algorithm).ok_or(ChainError::UnknownAlgorithm)?;
     if let Some(kind) = unsupported(key, Some(id)) {
         return Err(ChainError::Unsupported(kind));
     }
-    let algorithm = ALGORITHMS.all.iter().find(|known| {
-        known.signature_alg_id() == id && *known.public_key_alg_id() == *key.algorithm
+    let algorithm = ALGORITHMS.all.iter().find(|algorithm| {
+        algorithm.signature_alg_id() == id && *algorithm.public_key_alg_id() == *key.algorithm
     });
     algorithm
         .ok_or(ChainError::UnknownKeyType)?
-        .verify_signature(key.bytes, signed.tbs_certificate, signature.bytes)
+        .verify_signature(key.bytes, certificate.tbs_certificate, signature.bytes)
         .map_err(|_| ChainError::BadSignature)
 }
 

@@ -21,10 +21,10 @@ use super::{
     alert::AlertingStream,
     certificate::CertificateNames,
     fields::ParsedCertificate,
-    lifetime::{ValidityPeriod, capture_presented_validity},
     origin::CheckedStream,
     rejection::{parse_failure, run_handshake},
     reload::Tls,
+    validity::{ValidityPeriod, capture_presented_validity},
 };
 
 /// Opens connections to peers. It uses TLS for https URLs only.
@@ -146,8 +146,8 @@ impl<A: Acceptor> Acceptor for TlsAcceptor<A> {
         Ok(Accepted {
             remote,
             handshake: Box::pin(async move {
-                let secured = tls.accept(handshake.await?, remote.ip()).await?;
-                Ok(secured.io)
+                let connection = tls.accept(handshake.await?, remote.ip()).await?;
+                Ok(connection.io)
             }),
         })
     }

@@ -143,12 +143,12 @@ impl<'a> Constraints<'a> {
                     Some(required) => required == *mailbox,
                     None => is_within(mailbox.domain, constraint),
                 };
-            is_permitted(&permitted.emails, |mail| {
-                matches_constraint(mail, is_within)
+            is_permitted(&permitted.emails, |constraint| {
+                matches_constraint(constraint, is_within)
             }) && !excluded
                 .emails
                 .iter()
-                .any(|mail| matches_constraint(mail, may_be_within))
+                .any(|constraint| matches_constraint(constraint, may_be_within))
         };
         !names.has_incomparable
             && names.dns.iter().all(allows_dns)
@@ -234,10 +234,10 @@ fn is_in_sorted_networks(ip: IpAddr, networks: &[&[u8]]) -> bool {
     let mut family = networks
         .iter()
         .filter(|network| network.len() == 2 * ip_octets.len());
-    let before = family
+    let preceding = family
         .clone()
         .rfind(|network| network[..ip_octets.len()] <= ip_octets[..]);
-    let candidate = before.or(family.next());
+    let candidate = preceding.or(family.next());
     candidate.is_some_and(|network| is_in_network_like_go(ip, network))
 }
 
@@ -313,10 +313,10 @@ mod tests {
         let nested = [("10.1.0.0", "255.255.0.0"), ("10.0.0.0", "255.0.0.0")];
         assert!(permits(&nested, "10.2.0.1") && !permits(&nested, "11.0.0.1"));
         assert!(!permits(&nested, "::ffff:10.2.0.1"));
-        let all = ("192.0.2.1", "0.0.0.0");
-        assert!(permits(&[all], "10.1.0.1"));
+        let match_all = ("192.0.2.1", "0.0.0.0");
+        assert!(permits(&[match_all], "10.1.0.1"));
         assert!(!permits(
-            &[all, ("10.0.0.1", "255.255.255.255")],
+            &[match_all, ("10.0.0.1", "255.255.255.255")],
             "10.1.0.1"
         ));
         let mapped = [("::ffff:10.0.0.1", "ffff::")];

@@ -67,13 +67,13 @@ impl RevokedSerials {
             return Err(ParseError::MixedCrls);
         }
         let mut revoked = RevokedSerials::default();
-        let mut found = 0;
+        let mut parsed_count = 0;
         for list in CertificateRevocationListDer::pem_slice_iter(file) {
             let list = list.map_err(|_| ParseError::Pem)?;
             revoked.add_lists(&list).ok_or(ParseError::Invalid("CRL"))?;
-            found += 1;
+            parsed_count += 1;
         }
-        if found != expected {
+        if parsed_count != expected {
             return Err(ParseError::Invalid("BEGIN or END line of a CRL"));
         }
         Ok(revoked)
@@ -185,8 +185,8 @@ mod tests {
         let second = list(&[5]);
         let der = [&first.der()[..], second.der(), list(&[]).der(), b"\n"].concat();
         let pem = first.pem().unwrap() + &second.pem().unwrap();
-        let lines = [&first.der()[..], b"\r\n", second.der()].concat();
-        for file in [&der, &lines, pem.as_bytes()] {
+        let newline_separated = [&first.der()[..], b"\r\n", second.der()].concat();
+        for file in [&der, &newline_separated, pem.as_bytes()] {
             let revoked = RevokedSerials::parse(file).unwrap();
             let found = (0..=u8::MAX).filter(|serial| revoked.contains(&[*serial]));
             assert_eq!(found.collect::<Vec<_>>(), [3, 5, 9]);
@@ -208,8 +208,8 @@ mod tests {
     #[test]
     fn a_corrupt_file_is_an_error() {
         let list = list(&[1, 2]);
-        for cut in 0..list.der().len() {
-            assert!(RevokedSerials::parse(&list.der()[..cut]).is_err(), "{cut}");
+        for len in 0..list.der().len() {
+            assert!(RevokedSerials::parse(&list.der()[..len]).is_err(), "{len}");
         }
         let separated = [&list.der()[..], b"\n# second CA\n", list.der()].concat();
         assert_eq!(

@@ -19,20 +19,20 @@ use super::{
 
 // Object identifiers in DER.
 const COMMON_NAME: &[u8] = &[0x55, 4, 3];
-const ELLIPTIC_KEY: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1];
+const EC_PUBLIC_KEY: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1];
 const SUBJECT_KEY_ID: &[u8] = &[0x55, 29, 14];
 const KEY_USAGE: &[u8] = &[0x55, 29, 15];
-const ALTERNATIVE_NAMES: &[u8] = &[0x55, 29, 17];
+const SUBJECT_ALT_NAME: &[u8] = &[0x55, 29, 17];
 const BASIC_CONSTRAINTS: &[u8] = &[0x55, 29, 19];
 const NAME_CONSTRAINTS: &[u8] = &[0x55, 29, 30];
-const CRL_POINTS: &[u8] = &[0x55, 29, 31];
+const CRL_DISTRIBUTION_POINTS: &[u8] = &[0x55, 29, 31];
 const POLICIES: &[u8] = &[0x55, 29, 32];
 const POLICY_MAPPINGS: &[u8] = &[0x55, 29, 33];
 const AUTHORITY_KEY_ID: &[u8] = &[0x55, 29, 35];
 const POLICY_CONSTRAINTS: &[u8] = &[0x55, 29, 36];
 const EXTENDED_KEY_USAGE: &[u8] = &[0x55, 29, 37];
 const INHIBIT_ANY_POLICY: &[u8] = &[0x55, 29, 54];
-const AUTHORITY_ACCESS: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 1, 1];
+const AUTHORITY_INFO_ACCESS: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 1, 1];
 
 /// The `keyCertSign` bit in the first byte of the key usage extension.
 const KEY_CERT_SIGN: u8 = 0x04;
@@ -54,7 +54,7 @@ pub(super) struct ParsedCertificate<'a> {
     /// The bytes that the issuer has signed.
     pub(super) tbs_certificate: &'a [u8],
     pub(super) signature: AlgorithmBytes<'a>,
-    dates: DerReader<'a>,
+    validity: DerReader<'a>,
     /// The extended key usages in DER. An empty list allows every usage.
     pub(super) usages: Vec<&'a [u8]>,
     /// Whether a critical extension, or a part of one, is unknown.
@@ -62,7 +62,7 @@ pub(super) struct ParsedCertificate<'a> {
     pub(super) constraints: Option<Constraints<'a>>,
     pub(super) policies: Policies<'a>,
     /// Whether the basic constraints extension marks the certificate as a CA.
-    pub(super) is_authority: bool,
+    pub(super) is_ca: bool,
     /// Maximum number of intermediates below this certificate.
     pub(super) path_length: Option<usize>,
     /// Whether the certificate has a key usage extension that lacks `keyCertSign`.
@@ -149,7 +149,7 @@ impl<'a> ParsedCertificate<'a> {
         let mut next = |part| tbs.read(SEQUENCE).ok_or(Invalid(part));
         let algorithm = next("algorithm")?;
         let issuer = next("issuer")?;
-        let dates = next("validity")?;
+        let validity = next("validity")?;
         let subject = next("subject")?;
         let key = next("public key")?;
         common_name(issuer).ok_or(Invalid("text in the name of the issuer"))?;
@@ -166,7 +166,7 @@ impl<'a> ParsedCertificate<'a> {
             issuer: issuer.0,
             tbs_certificate: tbs_bytes,
             signature: signature.ok_or(Invalid("signature"))?,
-            dates,
+            validity,
             ..ParsedCertificate::default()
         };
         if version < 3 {
@@ -195,8 +195,8 @@ impl<'a> ParsedCertificate<'a> {
 
     /// Returns the start and end of the validity period.
     pub(super) fn validity(&self) -> Option<[UnixTime; 2]> {
-        let mut dates = self.dates;
-        Some([dates.time()?, dates.time()?].map(UnixTime::since_unix_epoch))
+        let mut validity = self.validity;
+        Some([validity.time()?, validity.time()?].map(UnixTime::since_unix_epoch))
     }
 
     /// Parses an extension, and returns whether it was fully recognised. If the extension is invalid, the error is its
@@ -208,7 +208,7 @@ impl<'a> ParsedCertificate<'a> {
         value: DerReader<'a>,
     ) -> Result<bool, &'static str> {
         let (name, parsed) = match id {
-            ALTERNATIVE_NAMES => {
+            SUBJECT_ALT_NAME => {
                 self.identity.names = value.0;
                 return self.names.add(value).ok_or("subject alternative name");
             }
@@ -216,7 +216,7 @@ impl<'a> ParsedCertificate<'a> {
                 let constraints = Constraints::read(value).ok_or("name constraints")?;
                 return Ok(self.constraints.insert(constraints).are_known());
             }
-            SUBJECT_KEY_ID | AUTHORITY_KEY_ID | AUTHORITY_ACCESS if is_critical => {
+            SUBJECT_KEY_ID | AUTHORITY_KEY_ID | AUTHORITY_INFO_ACCESS if is_critical => {
                 return Err("critical mark on a key identifier or on authority info access");
             }
             KEY_USAGE => ("key usage", self.add_key_usage(value)),
@@ -228,8 +228,8 @@ impl<'a> ParsedCertificate<'a> {
             SUBJECT_KEY_ID => ("subject key identifier", self.add_key_id(value)),
             AUTHORITY_KEY_ID => ("authority key identifier", self.add_issuer_key_id(value)),
             EXTENDED_KEY_USAGE => ("extended key usage", self.add_extended_usages(value)),
-            CRL_POINTS => ("CRL distribution points", check_crl_points(value)),
-            AUTHORITY_ACCESS => ("authority info access", check_access(value)),
+            CRL_DISTRIBUTION_POINTS => ("CRL distribution points", check_crl_points(value)),
+            AUTHORITY_INFO_ACCESS => ("authority info access", check_authority_info_access(value)),
             _ => return Ok(false),
         };
         parsed.map(|()| true).ok_or(name)
@@ -265,7 +265,7 @@ impl<'a> ParsedCertificate<'a> {
 
     fn add_basic_constraints(&mut self, mut value: DerReader<'_>) -> Option<()> {
         let mut basic_constraints = value.read(SEQUENCE)?;
-        self.is_authority = basic_constraints.optional_bool()?;
+        self.is_ca = basic_constraints.optional_bool()?;
         if basic_constraints.peek_tag_is(INTEGER) {
             self.path_length = Some(basic_constraints.integer(INTEGER)?.try_into().ok()?);
         }
@@ -311,14 +311,16 @@ fn version(tbs: &mut DerReader<'_>) -> Option<i64> {
     if !tbs.peek_tag_is(CONTEXT_CONSTRUCTED) {
         return Some(1);
     }
-    let stored = tbs.read(CONTEXT_CONSTRUCTED)?.integer(INTEGER)?;
-    (0..3).contains(&stored).then(|| stored + 1)
+    let encoded_version = tbs.read(CONTEXT_CONSTRUCTED)?.integer(INTEGER)?;
+    (0..3)
+        .contains(&encoded_version)
+        .then(|| encoded_version + 1)
 }
 
 /// Returns the last common name in a distinguished name, or an empty string. Returns `None` if any attribute has an
 /// invalid string.
 fn common_name(name: DerReader<'_>) -> Option<String> {
-    let mut found = String::new();
+    let mut last_name = String::new();
     name.for_each(|sets| {
         sets.read(SET)?.for_each(|attributes| {
             let mut attribute = attributes.read(SEQUENCE)?;
@@ -326,19 +328,19 @@ fn common_name(name: DerReader<'_>) -> Option<String> {
             let (tag, bytes) = attribute.read_any()?;
             let text = syntax::decode_string(tag, bytes)?;
             if id == COMMON_NAME {
-                found = text;
+                last_name = text;
             }
             Some(())
         })
     })?;
-    Some(found)
+    Some(last_name)
 }
 
 /// Parses a public key. Compressed elliptic curve points are rejected as in Go, although RustCrypto accepts them.
 fn public_key(key: DerReader<'_>) -> Option<AlgorithmBytes<'_>> {
     let key = AlgorithmBytes::read(key)?;
     let kind = DerReader(key.algorithm).oid()?;
-    (kind != ELLIPTIC_KEY || key.bytes.starts_with(&[4])).then_some(key)
+    (kind != EC_PUBLIC_KEY || key.bytes.starts_with(&[4])).then_some(key)
 }
 
 /// Returns the list of extensions. `rest` holds the certificate fields that follow the public key.
@@ -376,7 +378,7 @@ fn check_crl_points(mut value: DerReader<'_>) -> Option<()> {
     })
 }
 
-fn check_access(mut value: DerReader<'_>) -> Option<()> {
+fn check_authority_info_access(mut value: DerReader<'_>) -> Option<()> {
     value.read(SEQUENCE)?.for_each(|descriptions| {
         let mut description = descriptions.read(SEQUENCE)?;
         description.oid()?;
@@ -391,22 +393,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_changed_byte_causes_a_panic() {
+    fn parsing_never_panics_on_single_byte_mutations() {
         let mut params = CertificateParams::new(["a.example".into(), "::1".into()]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-        assert!(
-            ParsedCertificate::read(certificate.der())
-                .unwrap()
-                .is_authority
-        );
+        assert!(ParsedCertificate::read(certificate.der()).unwrap().is_ca);
         let mut rejected = 0;
         for offset in 0..certificate.der().len() {
-            let mut changed = certificate.der().to_vec();
+            let mut mutated = certificate.der().to_vec();
             for byte in 0..=u8::MAX {
-                changed[offset] = byte;
-                rejected += usize::from(ParsedCertificate::read(&changed).is_err());
+                mutated[offset] = byte;
+                rejected += usize::from(ParsedCertificate::read(&mutated).is_err());
             }
         }
         assert!(rejected > 0);

@@ -16,12 +16,12 @@ use super::{
     certificate::{CertificateNames, public_key},
     error::TlsError,
     fields::ParsedCertificate,
-    lifetime::ValidityPeriod,
     pem::{Block, PemFile, SkipReason},
     private_key::{KeyError, PrivateKey},
     read,
     revocation::RevocationFile,
     settings::TlsSettings,
+    validity::ValidityPeriod,
     verify::{CertificateRules, Verifier},
 };
 
@@ -67,8 +67,8 @@ impl FileContents {
 
     /// Fails if the certificate presented to servers has a common name or cannot be parsed.
     pub(super) fn check_no_common_name(&self, settings: &TlsSettings) -> Result<(), TlsError> {
-        let presented = self.file(&settings.client_cert_file);
-        let Some((path, bytes)) = presented.or_else(|| self.file(&settings.cert_file)) else {
+        let presented_cert = self.file(&settings.client_cert_file);
+        let Some((path, bytes)) = presented_cert.or_else(|| self.file(&settings.cert_file)) else {
             return Ok(());
         };
         let names = CertificateNames::read(&certificates(&path, bytes)?[0]);
@@ -131,7 +131,7 @@ impl FileContents {
         let bundle = self.file(&settings.trusted_ca_file);
         let bundle = bundle.and_then(|(path, bytes)| ca_certificates(&path, bytes).ok());
         let bundle = bundle.unwrap_or_default();
-        let all = [
+        let periods = [
             ("cert-file", chain_validity(&settings.cert_file)),
             (
                 "client-cert-file",
@@ -142,7 +142,7 @@ impl FileContents {
                 ValidityPeriod::from_authorities(&bundle, &own_chain),
             ),
         ];
-        let configured = all
+        let configured = periods
             .into_iter()
             .filter_map(|(flag, validity)| Some((flag, validity?)));
         configured.collect()
@@ -258,26 +258,26 @@ fn load_certified_key(
     cert: &Option<PathBuf>,
     key: &Option<PathBuf>,
 ) -> Result<Option<Arc<CertifiedKey>>, TlsError> {
-    let (Some((cert, chain)), Some((key, secret))) = (contents.file(cert), contents.file(key))
+    let (Some((cert, chain)), Some((key, key_pem))) = (contents.file(cert), contents.file(key))
     else {
         return Ok(None);
     };
     let chain = certificates(&cert, chain)?;
-    let block = key_block(&key, secret)?;
-    let public = public_key(&chain[0]).map_err(|error| certificate_error(&cert, error))?;
+    let block = key_block(&key, key_pem)?;
+    let spki = public_key(&chain[0]).map_err(|error| certificate_error(&cert, error))?;
     #[cfg(feature = "rare-keys")]
     let fallback = super::signing::signing_key;
     #[cfg(not(feature = "rare-keys"))]
     let fallback = |_: &PrivateKey<'_>| None;
-    let signing = PrivateKey::parse(&block.der)
+    let signing_key = PrivateKey::parse(&block.der)
         .ok_or(KeyError::Unsupported)
-        .and_then(|private| private.signing_key(&public, fallback));
-    let signing = signing.map_err(|error| match error {
+        .and_then(|private_key| private_key.signing_key(&spki, fallback));
+    let signing_key = signing_key.map_err(|error| match error {
         KeyError::Mismatch => TlsError::Mismatch { cert, key },
-        KeyError::Unsupported if is_encrypted(secret) => TlsError::EncryptedKey { path: key },
+        KeyError::Unsupported if is_encrypted(key_pem) => TlsError::EncryptedKey { path: key },
         KeyError::Unsupported => TlsError::KeyKind { path: key },
     })?;
-    Ok(Some(Arc::new(CertifiedKey::new(chain, signing))))
+    Ok(Some(Arc::new(CertifiedKey::new(chain, signing_key))))
 }
 
 fn certificate_error(path: &str, reason: impl ToString) -> TlsError {
@@ -292,13 +292,13 @@ fn certificates(path: &str, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>
     certificates_in(path, bytes, |block| block.is_certificate()).or_else(|error| {
         // Fall back to the PEM reader in rustls, so that files that release 0.1.1 accepted still load. That reader
         // tolerates text after an END line, for example.
-        let found: Vec<_> = CertificateDer::pem_slice_iter(bytes)
+        let chain: Vec<_> = CertificateDer::pem_slice_iter(bytes)
             .map_while(Result::ok)
             .collect();
-        if found.is_empty() {
+        if chain.is_empty() {
             Err(error)
         } else {
-            Ok(found)
+            Ok(chain)
         }
     })
 }
@@ -319,9 +319,9 @@ fn certificates_in(
 ) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let pem = PemFile::read(bytes);
     let blocks = pem.blocks.into_iter().filter(is_wanted);
-    let found: Vec<_> = blocks.map(|block| block.der.into()).collect();
-    if !found.is_empty() {
-        Ok(found)
+    let certs: Vec<_> = blocks.map(|block| block.der.into()).collect();
+    if !certs.is_empty() {
+        Ok(certs)
     } else if pem.corrupt_blocks > 0 {
         let reason = "its PEM block is damaged; check the base64, and that BEGIN and END are on lines of their own";
         Err(certificate_error(path, reason))

@@ -38,7 +38,6 @@ mod fields;
 mod files;
 #[doc(hidden)]
 pub mod internal;
-mod lifetime;
 mod origin;
 mod pem;
 mod policies;
@@ -52,6 +51,7 @@ mod signature_id;
 #[cfg(feature = "rare-keys")]
 mod signing;
 mod syntax;
+mod validity;
 mod verify;
 
 // Hidden because this module exposes a type from a dependency.
@@ -60,7 +60,7 @@ mod verify;
 pub use self::compat::resolv_conf;
 // For the server and its tools only.
 #[doc(hidden)]
-pub use self::lifetime::ValidityPeriod;
+pub use self::validity::ValidityPeriod;
 pub use self::{
     connection::{SecureConnection, TlsAcceptor, TlsConnector},
     error::TlsError,

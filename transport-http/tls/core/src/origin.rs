@@ -67,10 +67,10 @@ impl OriginChecker {
         }
         let reject = |message| Err(HandshakeError::new(HandshakeCause::Name, message));
         if names.dns.is_empty() {
-            let valid: Vec<String> = names.ips.iter().map(IpAddr::to_string).collect();
+            let valid_ips: Vec<String> = names.ips.iter().map(IpAddr::to_string).collect();
             return reject(format!(
                 "x509: certificate is valid for {}, not {remote}",
-                valid.join(", ")
+                valid_ips.join(", ")
             ));
         }
         if let Some(origin) = self.find_confirmed(remote, &names.dns) {
@@ -88,8 +88,8 @@ impl OriginChecker {
 
     fn find_confirmed(&self, remote: IpAddr, names: &[String]) -> Option<Arc<Origin>> {
         let confirmed = self.confirmed.lock();
-        let mut open = confirmed.iter().filter_map(Weak::upgrade);
-        open.find(|origin| origin.remote == remote && origin.names == names)
+        let mut live_origins = confirmed.iter().filter_map(Weak::upgrade);
+        live_origins.find(|origin| origin.remote == remote && origin.names == names)
     }
 
     fn confirm(&self, remote: IpAddr, names: &[String]) -> Arc<Origin> {
@@ -105,12 +105,12 @@ impl OriginChecker {
     /// timeout.
     async fn resolves(&self, remote: IpAddr, names: &[String]) -> io::Result<bool> {
         let reverse: BoxFuture<'_, io::Result<bool>> = Box::pin(async move {
-            let found = (self.reverse)(remote).await?;
-            let is_listed = |found: &String| {
-                let found = found.trim_end_matches('.');
-                names.iter().any(|name| matches(name, found))
+            let hostnames = (self.reverse)(remote).await?;
+            let is_listed = |hostname: &String| {
+                let hostname = hostname.trim_end_matches('.');
+                names.iter().any(|name| matches(name, hostname))
             };
-            Ok(found.iter().any(is_listed))
+            Ok(hostnames.iter().any(is_listed))
         });
         let mut lookups = vec![reverse];
         for name in names.iter().filter(|name| !name.starts_with("*.")) {
@@ -120,8 +120,8 @@ impl OriginChecker {
         }
         let mut results = stream::iter(lookups).buffer_unordered(LOOKUPS_MAX);
         let mut outcome = Ok(false);
-        while let Some(found) = results.next().await {
-            match found {
+        while let Some(result) = results.next().await {
+            match result {
                 Ok(true) => return Ok(true),
                 Ok(false) => {}
                 Err(error) => outcome = Err(error),
@@ -178,10 +178,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CheckedStream<S> {
 }
 
 /// A wildcard matches any number of labels, as in etcd.
-fn matches(name: &str, found: &str) -> bool {
-    match name.strip_prefix('*').filter(|rest| rest.starts_with('.')) {
-        Some(rest) => found.ends_with(rest),
-        None => found == name,
+fn matches(pattern: &str, hostname: &str) -> bool {
+    match pattern
+        .strip_prefix('*')
+        .filter(|rest| rest.starts_with('.'))
+    {
+        Some(rest) => hostname.ends_with(rest),
+        None => hostname == pattern,
     }
 }
 
@@ -292,7 +295,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_origin_needs_no_lookup_only_while_a_connection_from_it_is_open() {
+    async fn a_confirmed_origin_is_cached_only_while_its_connection_is_open() {
         let names = |name: &str| CertificateNames {
             dns: vec![name.into()],
             ..CertificateNames::default()
@@ -302,8 +305,8 @@ mod tests {
         let checker = OriginChecker {
             forward: Resolver::new(|_| Err(io::Error::other("down"))),
             reverse: Box::new(move |_| {
-                let found = record.lock().take();
-                Box::pin(ready(found.ok_or_else(|| io::Error::other("down"))))
+                let response = record.lock().take();
+                Box::pin(ready(response.ok_or_else(|| io::Error::other("down"))))
             }),
             confirmed: Mutex::default(),
         };

@@ -60,12 +60,12 @@ impl SkipReason {
 
     /// Examines a line outside of any block. A block that is commented out with `#` was disabled on purpose.
     fn from_line(line: &[u8]) -> Option<SkipReason> {
-        let without_mark = line.strip_prefix(BYTE_ORDER_MARK);
-        let text = without_mark.unwrap_or(line).trim_ascii_start();
+        let without_bom = line.strip_prefix(BYTE_ORDER_MARK);
+        let text = without_bom.unwrap_or(line).trim_ascii_start();
         if text.starts_with(b"#") || !contains(text, BEGIN) {
             return None;
         }
-        Some(without_mark.map_or(SkipReason::Indented, |_| SkipReason::ByteOrderMark))
+        Some(without_bom.map_or(SkipReason::Indented, |_| SkipReason::ByteOrderMark))
     }
 }
 
@@ -94,24 +94,24 @@ impl<'a> PemFile<'a> {
             skip_reason: SkipReason::from_encoding(file),
             ..PemFile::default()
         };
-        let mut open = None;
+        let mut open_block = None;
         for line in file
             .split(|byte| *byte == b'\n')
             .map(<[u8]>::trim_ascii_end)
         {
             if let Some(boundary) = line.strip_prefix(BEGIN) {
                 pem.corrupt_blocks += usize::from(mem::replace(&mut pem.is_truncated, true));
-                open = Some(OpenBlock {
+                open_block = Some(OpenBlock {
                     boundary,
                     is_in_headers: true,
                     base64: Vec::new(),
                 });
             } else if let Some(boundary) = line.strip_prefix(END) {
-                if let Some(block) = open.take().and_then(|block| block.close(boundary)) {
+                if let Some(block) = open_block.take().and_then(|block| block.close(boundary)) {
                     pem.blocks.push(block);
                     pem.is_truncated = false;
                 }
-            } else if let Some(block) = &mut open {
+            } else if let Some(block) = &mut open_block {
                 block.push(line);
             } else {
                 pem.skip_reason = pem.skip_reason.or_else(|| SkipReason::from_line(line));
@@ -178,8 +178,8 @@ mod tests {
             for (parts, is_truncated) in [([corrupt, GOOD], false), ([GOOD, corrupt], true)] {
                 let file = parts.concat();
                 let pem = PemFile::read(file.as_bytes());
-                let found: Vec<_> = pem.blocks.iter().map(|block| &block.der[..]).collect();
-                assert_eq!(found, [[1, 2, 3]], "{file}");
+                let contents: Vec<_> = pem.blocks.iter().map(|block| &block.der[..]).collect();
+                assert_eq!(contents, [[1, 2, 3]], "{file}");
                 assert_eq!(
                     (pem.corrupt_blocks, pem.is_truncated),
                     (1, is_truncated),
@@ -199,7 +199,7 @@ mod tests {
                 .into_bytes()
         };
         let utf16 = |bytes: fn(u16) -> [u8; 2]| GOOD.encode_utf16().flat_map(bytes).collect();
-        for (other, reason) in [
+        for (suffix, reason) in [
             (
                 format!("\u{feff}{GOOD}").into_bytes(),
                 Some(SkipReason::ByteOrderMark),
@@ -216,9 +216,9 @@ mod tests {
             (prefixed("# "), None),
             ("\u{feff}0 s:CN = Zürich\n".into(), None),
         ] {
-            let file = [GOOD.as_bytes(), &other].concat();
+            let file = [GOOD.as_bytes(), &suffix].concat();
             let pem = PemFile::read(&file);
-            assert_eq!(pem.skip_reason, reason, "{}", other.escape_ascii());
+            assert_eq!(pem.skip_reason, reason, "{}", suffix.escape_ascii());
             assert_eq!((pem.blocks.len(), pem.is_truncated), (1, false));
         }
     }

@@ -17,7 +17,7 @@ pub(super) fn are_valid(
     intermediates: &[&ParsedCertificate<'_>],
 ) -> bool {
     let mut valid = BTreeSet::from([ANY_POLICY]);
-    let mut all_assert = true;
+    let mut all_assert_policies = true;
     // The RFC's countdown variables: `explicit_policy`, `policy_mapping` and `inhibit_anyPolicy`.
     let mut countdowns = [usize::MAX; 3];
     for authority in intermediates.iter().rev() {
@@ -25,15 +25,16 @@ pub(super) fn are_valid(
         let [_, mappings_left, any_left] = countdowns;
         let allows_any = any_left > 0 || authority.is_self_issued();
         valid = narrow_policies(valid, &policies.asserted, allows_any);
-        all_assert &= !policies.asserted.is_empty();
+        all_assert_policies &= !policies.asserted.is_empty();
 
         let mappings = || policies.mappings.iter();
         let maps_any = mappings().any(|(from, to)| *from == ANY_POLICY || *to == ANY_POLICY);
-        if maps_any && all_assert && mappings_left > 0 {
+        if maps_any && all_assert_policies && mappings_left > 0 {
             return false;
         }
-        let applied = mappings().filter(|(from, _)| mappings_left > 0 && valid.contains(from));
-        let mapped: Vec<_> = applied.map(|(_, to)| *to).collect();
+        let applied_mappings =
+            mappings().filter(|(from, _)| mappings_left > 0 && valid.contains(from));
+        let mapped: Vec<_> = applied_mappings.map(|(_, to)| *to).collect();
         for (from, _) in mappings() {
             valid.remove(from);
         }

@@ -13,10 +13,10 @@ use transport_http_net::{HandshakeFailures, internal::Side};
 use super::{
     error::TlsError,
     files::{FileContents, TlsConfigs},
-    lifetime::ValidityPeriod,
     origin::OriginChecker,
     revocation::RevocationFile,
     settings::TlsSettings,
+    validity::ValidityPeriod,
 };
 
 /// Minimum interval between checks of the files, so that a burst of connections does not cause a burst of reads.

@@ -11,7 +11,7 @@ use rustls::{
 use webpki::ring::*;
 
 use super::{
-    elements::{Elements, INTEGER, SEQUENCE},
+    elements::{DerReader, INTEGER, SEQUENCE},
     fields::AlgorithmBytes,
 };
 
@@ -95,7 +95,7 @@ pub(super) fn unsupported(
     signature: Option<AlgorithmIdentifier>,
 ) -> Option<&'static str> {
     let is_short = || {
-        let modulus = Elements(key.bytes).read(SEQUENCE)?.read(INTEGER)?;
+        let modulus = DerReader(key.bytes).read(SEQUENCE)?.read(INTEGER)?;
         // DER prepends a zero byte to a 2048-bit modulus.
         Some(modulus.0.len() <= 2048 / 8)
     };

@@ -36,8 +36,8 @@ pub(super) fn canonical(algorithm: &[u8]) -> Option<AlgorithmIdentifier> {
     if !parameters.is_empty() {
         parameters.read_any()?;
     }
-    let mut known = ALGORITHMS_IGNORING_PARAMETERS.into_iter();
-    known.find(|known| algorithm_oid(known) == id)
+    let mut algorithms = ALGORITHMS_IGNORING_PARAMETERS.into_iter();
+    algorithms.find(|candidate| algorithm_oid(candidate) == id)
 }
 
 /// Reads `RSASSA-PSS-params` (RFC 4055). The mask must use the message's hash, and the salt must be as long as that hash.

@@ -115,7 +115,7 @@ fn authority_host(authority: &str) -> Option<&str> {
 
 fn has_valid_escapes(text: &str) -> bool {
     let mut escapes = text.split('%').skip(1);
-    escapes.all(|after| after.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2)
+    escapes.all(|escape| escape.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2)
 }
 
 /// An e-mail address.
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mailbox_has_a_local_part_and_a_domain() {
+    fn parse_mailbox_requires_a_valid_local_part_and_domain() {
         for valid in ["a.b+c@example.org", "\"a b@\"@example.org", "a\\ b@c"] {
             assert!(parse_mailbox(valid).is_some(), "{valid}");
         }

@@ -21,9 +21,9 @@ use super::{
     certificate::{CertificateNames, serial},
     chain::Purpose,
     end_entity::simplify,
-    lifetime,
     rejection::{from_chain_error, parse_failure, reject_certificate},
     revocation::RevocationFile,
+    validity,
 };
 
 /// Additional checks for a certificate whose chain is valid.
@@ -176,8 +176,8 @@ impl ClientCertVerifier for Verifier {
             peer_info.dns_names = Some(names.dns);
         });
         if let Some(authorities) = &self.authorities {
-            let verified = authorities.verify(Purpose::Client, end_entity, intermediates, now);
-            verified.map_err(from_chain_error)?;
+            let result = authorities.verify(Purpose::Client, end_entity, intermediates, now);
+            result.map_err(from_chain_error)?;
         }
         self.rules
             .check(Purpose::Client, end_entity, intermediates)
@@ -197,10 +197,10 @@ impl ServerCertVerifier for Verifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        lifetime::record_presented_chain(end_entity, intermediates);
+        validity::record_presented_chain(end_entity, intermediates);
         if let Some(authorities) = &self.authorities {
-            let verified = authorities.verify(Purpose::Server, end_entity, intermediates, now);
-            verified.map_err(from_chain_error)?;
+            let result = authorities.verify(Purpose::Server, end_entity, intermediates, now);
+            result.map_err(from_chain_error)?;
             check_server_name(end_entity, name)?;
             self.rules
                 .check(Purpose::Server, end_entity, intermediates)

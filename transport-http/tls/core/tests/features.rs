@@ -51,8 +51,8 @@ async fn errors(client: &str, server: &str) -> [Option<String>; 2] {
             Err(error) => Some(error.to_string()),
         }
     };
-    let both = async { tokio::join!(dial, accept) };
-    let (dial_result, accept_error) = timeout(DEADLINE, both).await.unwrap();
+    let handshake = async { tokio::join!(dial, accept) };
+    let (dial_result, accept_error) = timeout(DEADLINE, handshake).await.unwrap();
     [
         dial_result.err().map(|error| error.to_string()),
         accept_error,
@@ -107,7 +107,7 @@ async fn an_uncommon_local_key_is_used_or_reports_the_missing_feature() {
 /// The server presents a P-521 certificate. Its signature does not matter, because the client checks the certificate first.
 #[cfg(not(feature = "rare-keys"))]
 #[tokio::test]
-async fn an_unusual_key_of_the_other_side_names_the_feature() {
+async fn an_unsupported_peer_key_error_names_the_feature() {
     use std::sync::Arc;
 
     use rustls::{
@@ -140,25 +140,25 @@ async fn an_unusual_key_of_the_other_side_names_the_feature() {
     }
 
     let certificate = CertificateDer::from_pem_slice(include_bytes!("fixtures/p521.pem")).unwrap();
-    let own = SingleCertAndKey::from(CertifiedKey::new(vec![certificate], Arc::new(P521)));
+    let resolver = SingleCertAndKey::from(CertifiedKey::new(vec![certificate], Arc::new(P521)));
     let config = ServerConfig::builder().with_no_client_auth();
     let server =
-        tokio_rustls::TlsAcceptor::from(Arc::new(config.with_cert_resolver(Arc::new(own))));
+        tokio_rustls::TlsAcceptor::from(Arc::new(config.with_cert_resolver(Arc::new(resolver))));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = PeerUrl::parse(&format!("https://{}", listener.local_addr().unwrap())).unwrap();
     let connector = TlsConnector::new(member("p256", "p521").unwrap());
     let accept = async { server.accept(listener.accept().await?.0).await };
     let both = async { tokio::join!(connector.connect(&url, DEADLINE), accept) };
-    let (dialled, _) = timeout(DEADLINE, both).await.unwrap();
+    let (dial_result, _) = timeout(DEADLINE, both).await.unwrap();
     assert_names(
-        dialled.err().map(|error| error.to_string()),
+        dial_result.err().map(|error| error.to_string()),
         "an ECDSA key on P-521",
     );
 }
 
 #[cfg(not(feature = "reverse-dns"))]
 #[tokio::test]
-async fn a_wildcard_names_the_feature() {
-    let [_, of_server] = errors("wildcard", "p256").await;
-    assert_names(of_server, "reverse DNS");
+async fn a_wildcard_certificate_error_names_the_feature() {
+    let [_, server_error] = errors("wildcard", "p256").await;
+    assert_names(server_error, "reverse DNS");
 }

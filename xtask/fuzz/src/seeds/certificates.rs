@@ -11,9 +11,9 @@ use rcgen::{
 use transport_http_tls_core::internal::first_pem_block;
 
 /// The host name in the chain's leaf certificate.
-pub const NAME: &str = "a.example";
+pub const HOST_NAME: &str = "a.example";
 /// One of the serial numbers in [`revocation_list`].
-pub const REVOKED: u8 = 9;
+pub const REVOKED_SERIAL: u8 = 9;
 /// The PEM label of a CRL.
 pub const CRL_LABEL: &str = "X509 CRL";
 
@@ -65,7 +65,7 @@ pub fn chain() -> Vec<Vec<u8>> {
     let excluded: [(u8, &[u8]); 2] = [(DNS, b"b.example"), (EMAIL, b"\"b c\"@example")];
     let constraints = [subtrees(0xa0, &permitted), subtrees(0xa1, &excluded)];
     let root = ca_params("root", [extension(30, &constraints.concat())]);
-    let upper = ca_params(
+    let upper_ca = ca_params(
         "upper",
         [
             extension(32, &element(SEQUENCE, POLICY)),
@@ -75,9 +75,9 @@ pub fn chain() -> Vec<Vec<u8>> {
         ],
     );
     let policies = || extension(32, &element(SEQUENCE, MAPPED_POLICY));
-    let lower = ca_params("lower", [policies()]);
+    let lower_ca = ca_params("lower", [policies()]);
     let names = [
-        element(DNS, NAME.as_bytes()),
+        element(DNS, HOST_NAME.as_bytes()),
         element(DNS, b"*.c.example"),
         element(EMAIL, b"a.b@example"),
         element(URI, b"spiffe://user@a.example:1/a%20b?c#d"),
@@ -99,9 +99,9 @@ pub fn chain() -> Vec<Vec<u8>> {
     ];
     let links = [
         (&root, &root),
-        (&leaf, &lower),
-        (&lower, &upper),
-        (&upper, &root),
+        (&leaf, &lower_ca),
+        (&lower_ca, &upper_ca),
+        (&upper_ca, &root),
     ];
     let issue = |(params, issuer): (&CertificateParams, _)| {
         let certificate = params.signed_by(&*KEY, &Issuer::from_params(issuer, &*KEY));
@@ -140,7 +140,7 @@ pub fn revocation_list() -> Vec<u8> {
         next_update: date_time_ymd(2100, 1, 1),
         crl_number: 1_u64.into(),
         issuing_distribution_point: None,
-        revoked_certs: vec![entry(0x8001), entry(REVOKED.into()), entry(3)],
+        revoked_certs: vec![entry(0x8001), entry(REVOKED_SERIAL.into()), entry(3)],
         key_identifier_method: KeyIdMethod::Sha256,
     };
     let issuer = Issuer::new(CertificateParams::default(), &*KEY);

@@ -65,8 +65,8 @@ impl Member {
         let raft = &self.raw_node.raft;
         let log = &raft.raft_log;
         let term_at = |index| {
-            let known = index + 1 >= log.first_index() && index <= log.last_index();
-            log.term(index).ok().filter(|_| known)
+            let term_at_index = index + 1 >= log.first_index() && index <= log.last_index();
+            log.term(index).ok().filter(|_| term_at_index)
         };
         let view = View {
             id: MemberId(LOCAL_ID),
@@ -174,7 +174,7 @@ impl Input<'_> {
             1 => self.number_near(log.committed),
             _ => self.number_near(log.first_index()),
         };
-        let known = log.term(index).unwrap_or_default();
+        let term_at_index = log.term(index).unwrap_or_default();
         let to = if flags & 0x40 == 0 {
             LOCAL_ID
         } else {
@@ -190,9 +190,9 @@ impl Input<'_> {
             from: id(self.byte()),
             term,
             log_term: if flags & 0x10 == 0 {
-                known
+                term_at_index
             } else {
-                self.number_near(known)
+                self.number_near(term_at_index)
             },
             index,
             entries: self.entries(index, term.max(1)),

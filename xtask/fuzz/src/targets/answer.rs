@@ -63,15 +63,15 @@ fn read_response(data: &[u8], chunk_size: usize) -> ParsedResponse {
     (head, body, Ok(false))
 }
 
-/// Moves the available body bytes out of `from` and appends them to `into`. Returns whether the body is complete.
+/// Moves the available body bytes out of `src` and appends them to `dst`. Returns whether the body is complete.
 fn drain(
     reader: &mut BodyReader,
-    from: &mut BytesMut,
-    into: &mut Vec<u8>,
+    src: &mut BytesMut,
+    dst: &mut Vec<u8>,
 ) -> Result<bool, HttpError> {
     loop {
-        match reader.next(from)? {
-            Next::Data(bytes) => into.extend_from_slice(&bytes),
+        match reader.next(src)? {
+            Next::Data(bytes) => dst.extend_from_slice(&bytes),
             Next::More => return Ok(false),
             Next::End => return Ok(true),
         }

@@ -29,7 +29,8 @@ pub fn backup(data: &[u8]) {
     }
 }
 
-/// A chunk size, the parent's length, and the content of a delta. The result must not depend on the chunk size.
+/// The input is a chunk size, the parent's length, and the content of a delta. The result must not depend on the chunk
+/// size.
 pub fn delta(data: &[u8]) {
     if let [chunk_bytes, parent_bytes, content @ ..] = data {
         assert_eq!(
@@ -53,7 +54,8 @@ fn apply(content: &[u8], parent_bytes: u8, chunk_bytes: usize) -> Option<Vec<u8>
     Some(file[..length as usize].to_vec())
 }
 
-/// A page of an S3 listing. Whatever it contains, filtering must keep a valid object before it and the token after it.
+/// Fuzzes the filter for a page of an S3 listing. Whatever the input contains, filtering must keep the valid object
+/// before it and the token after it.
 pub fn s3_listing(data: &[u8]) {
     let object = "<Contents><Key>a/b</Key></Contents>";
     let token = "<NextContinuationToken>a//b</NextContinuationToken>";

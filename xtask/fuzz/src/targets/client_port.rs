@@ -29,7 +29,7 @@ fn read_with_any_chunking<T: std::fmt::Debug + PartialEq>(
     Some((data, unsplit))
 }
 
-/// The body of a gRPC request, with and without gzip. Uncompressed messages must match the bytes that were sent.
+/// Fuzzes the body of a gRPC request, with and without gzip. Uncompressed messages must match the bytes that were sent.
 pub fn grpc_frames(data: &[u8]) {
     read_with_any_chunking(data, |chunks| messages(chunks, "gzip"));
     let Some((sent, (messages, is_complete))) =
@@ -37,11 +37,11 @@ pub fn grpc_frames(data: &[u8]) {
     else {
         return;
     };
-    let framed =
+    let encode_frame =
         |message: &Bytes| [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
-    let framed = Vec::from_iter(messages.iter().flat_map(framed));
-    assert!(sent.starts_with(&framed));
-    assert_eq!(is_complete, framed.len() == sent.len());
+    let encode_frame = Vec::from_iter(messages.iter().flat_map(encode_frame));
+    assert!(sent.starts_with(&encode_frame));
+    assert_eq!(is_complete, encode_frame.len() == sent.len());
 }
 
 /// Returns the messages in a body, and whether they make up the entire body.
@@ -63,7 +63,7 @@ fn messages(chunks: &[Bytes], encoding: &str) -> (Vec<Bytes>, bool) {
     }
 }
 
-/// The start of an HTTP/2 connection. The new `:authority` must have the length of the old one, and be valid.
+/// Fuzzes the start of an HTTP/2 connection. The rewritten `:authority` must be valid and as long as the original.
 pub fn authority(data: &[u8]) {
     if let Some((sent, Some(rewritten))) = read_with_any_chunking(data, rewrite_authorities) {
         assert_eq!(rewritten.len(), sent.len());

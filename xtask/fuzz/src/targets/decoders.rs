@@ -33,17 +33,17 @@ pub fn raftpb(data: &[u8]) {
     let _ = decode_conf_state(bytes.clone());
     let _ = decode_conf_change(bytes.clone());
     if let Ok(entry) = decode_entry(bytes.clone()) {
-        let mut second_pass = BytesMut::new();
-        encode_entry(&entry, &mut second_pass);
-        assert_eq!(second_pass.len(), entry_len(&entry));
-        assert_eq!(decode_entry(second_pass.freeze()).as_ref(), Ok(&entry));
+        let mut reencoded = BytesMut::new();
+        encode_entry(&entry, &mut reencoded);
+        assert_eq!(reencoded.len(), entry_len(&entry));
+        assert_eq!(decode_entry(reencoded.freeze()).as_ref(), Ok(&entry));
     }
     if let Ok(message) = decode_message(bytes) {
         match decode_message(encode_to_bytes(&message)) {
             // The input had other fields between empty entries. Without them, the message is too short for this many
             // entries.
             Err(DecodeError::TooManyEntries { .. }) => {}
-            second_pass => assert_eq!(second_pass.as_ref(), Ok(&message)),
+            reencoded => assert_eq!(reencoded.as_ref(), Ok(&message)),
         }
     }
 }
@@ -122,17 +122,17 @@ pub fn msgappv2_stream(data: &[u8]) {
     let mut decoder = MsgAppDecoder::new(LOCAL, REMOTE);
     decoder.feed(stream.freeze());
     for message in sent {
-        let second_pass = decoder
+        let reencoded = decoder
             .next()
             .expect("an encoder wrote it")
             .expect("and whole");
         // The compact encoding includes the log position, but not `to` and `from`.
-        let second_pass = Message {
+        let reencoded = Message {
             to: message.to,
             from: message.from,
-            ..second_pass
+            ..reencoded
         };
-        assert_eq!(&second_pass, message);
+        assert_eq!(&reencoded, message);
     }
 }
 
@@ -176,14 +176,14 @@ pub fn snapshot_envelope(data: &[u8]) {
         match decoder.feed(Bytes::copy_from_slice(chunk)) {
             Ok(None) => {}
             Ok(Some(envelope)) => {
-                let head = 8 + envelope.message_bytes as usize;
-                assert_eq!(envelope.database.concat(), &data[head..bytes_fed]);
+                let head_len = 8 + envelope.message_bytes as usize;
+                assert_eq!(envelope.database.concat(), &data[head_len..bytes_fed]);
                 assert!(envelope.message_bytes <= ENVELOPE_BYTES_MAX);
                 return;
             }
             Err(_) => {
-                let second_pass = decoder.feed(Bytes::from_static(b"more"));
-                assert!(second_pass.is_err(), "an error stays");
+                let reencoded = decoder.feed(Bytes::from_static(b"more"));
+                assert!(reencoded.is_err(), "an error stays");
                 return;
             }
         }
@@ -199,7 +199,7 @@ pub fn snapshot_blocks(data: &[u8]) {
     };
     let mut decoder = BlockDecoder::new(0, END_OFFSET);
     let mut offset = 0;
-    let mut second_pass = Vec::new();
+    let mut reencoded = Vec::new();
     for chunk in data.chunks(usize::from(chunk_size).max(1)) {
         let has_failed = decoder.next_block().is_err();
         decoder.feed(Bytes::copy_from_slice(chunk));
@@ -207,10 +207,10 @@ pub fn snapshot_blocks(data: &[u8]) {
             assert!(!has_failed, "an error stays");
             assert!(block.offset == offset && block.length <= BLOCK_BYTES_MAX);
             offset += block.length as u64;
-            second_pass.extend([block.head(), block.payload].concat());
+            reencoded.extend([block.head(), block.payload].concat());
         }
     }
-    assert!(offset <= END_OFFSET && data.starts_with(&second_pass));
+    assert!(offset <= END_OFFSET && data.starts_with(&reencoded));
 }
 
 struct StubMembership;
@@ -229,10 +229,10 @@ impl Membership for StubMembership {
 /// panic.
 pub fn handshake(data: &[u8]) {
     let mut lines = data.split(|byte| *byte == b'\n');
-    let first = lines.next().unwrap_or_default();
-    let (method, path) = match first.iter().position(|byte| *byte == b' ') {
-        Some(index) => (&first[..index], &first[index + 1..]),
-        None => (first, &b""[..]),
+    let first_line = lines.next().unwrap_or_default();
+    let (method, path) = match first_line.iter().position(|byte| *byte == b' ') {
+        Some(index) => (&first_line[..index], &first_line[index + 1..]),
+        None => (first_line, &b""[..]),
     };
     let headers = headers(lines);
     let local = Identity::new(LOCAL, ClusterId(0xabc), Version::new(3, 6, 0));
@@ -244,12 +244,12 @@ pub fn handshake(data: &[u8]) {
     if let Err(verdict) = check_post(&local, &method, &headers) {
         check_rejection(&local, &verdict, Endpoint::Raft);
     }
-    let status = u16::from(first.first().copied().unwrap_or_default()) + 100;
+    let status = u16::from(first_line.first().copied().unwrap_or_default()) + 100;
     let status = StatusCode::from_u16(status * 2).unwrap_or(StatusCode::OK);
     for kind in StreamKind::ALL {
-        let _ = DialVerdict::read(local.server_version, kind, status, &headers, first);
+        let _ = DialVerdict::read(local.server_version, kind, status, &headers, first_line);
     }
-    let _ = PostVerdict::read(status, first);
+    let _ = PostVerdict::read(status, first_line);
 }
 
 fn check_rejection(

@@ -11,10 +11,10 @@ use raft_node::{
     snap, wal,
 };
 
-/// A WAL with one segment. A second read must give the same result.
+/// Reads the input as a WAL with one segment. A second read must give the same result.
 pub fn wal(data: &[u8]) {
     let dir = Path::new("wal");
-    let disk = with_file(dir, "0000000000000000-0000000000000000.wal", data);
+    let disk = disk_with_file(dir, "0000000000000000-0000000000000000.wal", data);
     let read = || {
         let state = wal::verify(&disk, dir, None).map_err(|error| error.to_string());
         let snapshots = wal::snapshots(&disk, dir).map_err(|error| error.to_string());
@@ -23,15 +23,15 @@ pub fn wal(data: &[u8]) {
     assert_eq!(read(), read());
 }
 
-/// A snapshot file.
+/// Reads the input as a snapshot file.
 pub fn snap(data: &[u8]) {
     let dir = Path::new("snap");
     let name = "0000000000000001-0000000000000001.snap";
-    let disk = with_file(dir, name, data);
+    let disk = disk_with_file(dir, name, data);
     let _ = snap::read(&disk, &dir.join(name));
 }
 
-pub(super) fn with_file(dir: &Path, name: &str, data: &[u8]) -> FaultDisk {
+pub(super) fn disk_with_file(dir: &Path, name: &str, data: &[u8]) -> FaultDisk {
     let disk = FaultDisk::new(0);
     disk.create_dir(dir)
         .expect("a disk without a plan does not fail");
@@ -61,8 +61,8 @@ pub fn bolt(data: &[u8]) {
         keys.dedup();
         let keys = Vec::from_iter(keys.iter().map(Vec::as_slice));
         let _ = file.get_each(&name, &keys, &mut |index, value| {
-            if let Ok(single) = file.get(&name, keys[index]) {
-                assert_eq!(single.as_deref(), Some(value));
+            if let Ok(single_value) = file.get(&name, keys[index]) {
+                assert_eq!(single_value.as_deref(), Some(value));
             }
             ControlFlow::Continue(())
         });

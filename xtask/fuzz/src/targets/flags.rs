@@ -1,4 +1,4 @@
-//! Command lines, and the small text formats of flag values. Peers also send URLs and versions.
+//! Fuzzes the parsers for command lines and flag values. URLs and versions also arrive from peers.
 
 use node_cli::quotes;
 use node_client::endpoint;
@@ -17,13 +17,23 @@ const PARSERS: &[fn(&str) -> bool] = &[
     |text| {
         endpoint::split(&[text])
             .iter()
-            .any(|it| endpoint::parse(it, false).is_ok())
+            .any(|value| endpoint::parse(value, false).is_ok())
     },
-    |text| round_trip(text, duration::parse_setting, |it| duration::format(*it)),
+    |text| {
+        round_trip(text, duration::parse_setting, |value| {
+            duration::format(*value)
+        })
+    },
     |text| round_trip(text, parse_size, u64::to_string),
-    |text| round_trip(text, |it| it.parse::<Url>().ok(), Url::to_string),
-    |text| round_trip(text, |it| PeerUrl::parse(it).ok(), PeerUrl::to_string),
-    |text| round_trip(text, |it| it.parse::<Version>().ok(), Version::to_string),
+    |text| round_trip(text, |value| value.parse::<Url>().ok(), Url::to_string),
+    |text| round_trip(text, |value| PeerUrl::parse(value).ok(), PeerUrl::to_string),
+    |text| {
+        round_trip(
+            text,
+            |value| value.parse::<Version>().ok(),
+            Version::to_string,
+        )
+    },
 ];
 
 /// Text that is read as a command line with one argument per line, and as a value of each type.

@@ -43,7 +43,7 @@ pub fn metrics(data: &[u8]) {
 mod tests {
     use super::{super::super::seeds::members as seeds, *};
 
-    /// The targets check nothing for an input that is rejected.
+    /// The seeds must parse, because the targets check nothing for an input that is rejected.
     #[test]
     fn the_seeds_are_accepted() {
         assert!(canonical_list(seeds::LIST).is_some());

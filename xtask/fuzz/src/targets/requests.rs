@@ -1,4 +1,4 @@
-//! The code that reads encoded requests without the protobuf decoder, and the validation of transactions.
+//! Fuzzes the code that reads encoded requests without the protobuf decoder, and the validation of transactions.
 
 use kvstore::pb::etcdserverpb::TxnRequest;
 use node_api::grpc::check;
@@ -12,7 +12,8 @@ const TEXT_BYTES_MAX: usize = 24 << 10;
 /// Shorter transactions cannot exceed the limit on the number of their parts, so their parts are not counted.
 const COUNTED_TXN_BYTES: usize = 600 << 10;
 
-/// A method number and an encoded message. Its log text must be short and free of control characters.
+/// The input is a method number and an encoded message. The message's log text must be short and free of control
+/// characters.
 pub fn request(data: &[u8]) {
     let Some((&number, message)) = data.split_first() else {
         return;

@@ -17,6 +17,6 @@ pub fn grpc_timeout(data: &[u8]) {
         is_secure: false,
         common_name: None,
     };
-    let caller = ClientContext::new(client, metadata);
-    assert_eq!(caller.is_ok(), (1..=8).contains(&digits) && has_unit);
+    let context = ClientContext::new(client, metadata);
+    assert_eq!(context.is_ok(), (1..=8).contains(&digits) && has_unit);
 }

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use transport_http_tls_core::internal::{Curve, PrivateKey, first_pem_block, is_revoked};
 
-use super::super::seeds::certificates::{CRL_LABEL, REVOKED, pem_block, revocation_list};
+use super::super::seeds::certificates::{CRL_LABEL, REVOKED_SERIAL, pem_block, revocation_list};
 
 /// A PEM file. No text may hide or change an intact block that follows it.
 pub fn pem(data: &[u8]) {
@@ -30,10 +30,13 @@ pub fn private_key(data: &[u8]) {
 pub fn crl(data: &[u8]) {
     static VALID_CRL: LazyLock<Vec<u8>> =
         LazyLock::new(|| pem_block(CRL_LABEL, &revocation_list()));
-    let der_result = is_revoked(data, &[REVOKED]);
+    let der_result = is_revoked(data, &[REVOKED_SERIAL]);
     let mut file = pem_block(CRL_LABEL, data);
-    let pem_result = is_revoked(&file, &[REVOKED]);
+    let pem_result = is_revoked(&file, &[REVOKED_SERIAL]);
     assert!(pem_result.is_none() || pem_result == der_result);
     file.extend_from_slice(VALID_CRL.as_slice());
-    assert_eq!(is_revoked(&file, &[REVOKED]), pem_result.and(Some(true)));
+    assert_eq!(
+        is_revoked(&file, &[REVOKED_SERIAL]),
+        pem_result.and(Some(true))
+    );
 }

@@ -8,7 +8,7 @@ use raft_node::wal::{
     reader::{Query, Reader, Start},
 };
 
-use super::files::with_file;
+use super::files::disk_with_file;
 
 /// The type of the record that starts every segment.
 const CRC_RECORD: u64 = 4;
@@ -26,8 +26,9 @@ struct Record {
     data: Vec<u8>,
 }
 
-/// The anchor's index and term and the follower's last index, then each record's type, length and data.
-/// The segment is read as at startup, when it is repaired, and for a follower that catches up.
+/// The input is the anchor's index and term and the follower's last index, followed by each record's type, length and
+/// data. The resulting segment is read in three ways: as at startup, as for a repair, and as for a follower that is
+/// catching up.
 pub fn wal_records(data: &[u8]) {
     catch_up(data);
 }
@@ -38,7 +39,7 @@ fn catch_up(data: &[u8]) -> Option<u64> {
     let [anchor, anchor_term, mut last_index] = head.map(u64::from);
     let dir = Path::new("wal");
     let name = "0000000000000000-0000000000000000.wal";
-    let disk = with_file(dir, name, &segment(records));
+    let disk = disk_with_file(dir, name, &segment(records));
     let _ = wal::verify(&disk, dir, None);
     wal::salvage::read(&disk, dir, &mut drop).expect("the file opens");
 
@@ -50,8 +51,8 @@ fn catch_up(data: &[u8]) -> Option<u64> {
             total_bytes_max: u64::MAX,
             end: Default::default(),
         };
-        let read = reader.read(&disk, dir, &query).ok()?;
-        let chunk = read.expect("one call scans a whole segment of this size");
+        let result = reader.read(&disk, dir, &query).ok()?;
+        let chunk = result.expect("one call scans a whole segment of this size");
         assert!(chunk.after.0 == last_index && !chunk.entries.is_empty());
         for entry in chunk.entries {
             last_index += 1;

@@ -21,7 +21,7 @@ async fn main() -> Result<(), Error> {
     let checks = async {
         let client = Client::connect(&urls, None).await?;
         check_kv_and_watch(client.clone()).await?;
-        leases(client.clone()).await?;
+        check_leases(client.clone()).await?;
         check_locks_and_elections(client.clone()).await?;
         check_maintenance(client.clone(), urls.len()).await?;
         check_auth(client, &urls).await
@@ -35,14 +35,17 @@ async fn check_kv_and_watch(mut client: Client) -> Result<(), Error> {
     let mut events = client
         .watch("rs/", Some(WatchOptions::new().with_prefix()))
         .await?;
-    let created = events.message().await?.expect("a first response");
-    assert!(created.created() && !created.canceled());
+    let create_response = events.message().await?.expect("a first response");
+    assert!(create_response.created() && !create_response.canceled());
 
     client.put("rs/a", "1", None).await?;
-    let replaced = client
+    let put_response = client
         .put("rs/a", "2", Some(PutOptions::new().with_prev_key()))
         .await?;
-    assert_eq!(replaced.prev_key().expect("the old value").value(), b"1");
+    assert_eq!(
+        put_response.prev_key().expect("the old value").value(),
+        b"1"
+    );
     let move_txn = Txn::new()
         .when([
             Compare::value("rs/a", CompareOp::Equal, "2"),
@@ -51,15 +54,11 @@ async fn check_kv_and_watch(mut client: Client) -> Result<(), Error> {
         .and_then([TxnOp::put("rs/b", "3", None), TxnOp::delete("rs/a", None)])
         .or_else([TxnOp::get("rs/a", None)]);
     assert!(client.txn(move_txn).await?.succeeded());
-    let fetched = client
+    let kvs = client
         .get("rs/", Some(GetOptions::new().with_prefix()))
         .await?;
-    let fetched: Vec<_> = fetched
-        .kvs()
-        .iter()
-        .map(|kv| (kv.key(), kv.value()))
-        .collect();
-    assert_eq!(fetched, [(&b"rs/b"[..], &b"3"[..])]);
+    let kvs: Vec<_> = kvs.kvs().iter().map(|kv| (kv.key(), kv.value())).collect();
+    assert_eq!(kvs, [(&b"rs/b"[..], &b"3"[..])]);
 
     let mut received = Vec::new();
     while received.len() < 4 {
@@ -71,29 +70,29 @@ async fn check_kv_and_watch(mut client: Client) -> Result<(), Error> {
     }
     received[2..].sort_by(|a, b| a.1.cmp(&b.1));
     let put = |key: &str, value: &str| (EventType::Put, key.into(), value.into());
-    let deleted = (EventType::Delete, "rs/a".into(), Vec::new());
+    let delete_event = (EventType::Delete, "rs/a".into(), Vec::new());
     let expected = [
         put("rs/a", "1"),
         put("rs/a", "2"),
-        deleted,
+        delete_event,
         put("rs/b", "3"),
     ];
     assert_eq!(received, expected);
-    let revision = replaced.header().expect("a header").revision();
+    let revision = put_response.header().expect("a header").revision();
     client.compact(revision, None).await?;
     Ok(())
 }
 
-async fn leases(mut client: Client) -> Result<(), Error> {
+async fn check_leases(mut client: Client) -> Result<(), Error> {
     let lease = client.lease_grant(60, None).await?.id();
     let with_lease = PutOptions::new().with_lease(lease);
     client.put("rs/leased", "4", Some(with_lease)).await?;
     let (mut keeper, mut renewals) = client.lease_keep_alive(lease).await?;
     keeper.keep_alive().await?;
-    let renewed = renewals.message().await?.expect("a renewal");
-    assert_eq!((renewed.id(), renewed.ttl()), (lease, 60));
-    let listed = client.leases().await?;
-    assert!(listed.leases().iter().any(|listed| listed.id() == lease));
+    let renewal = renewals.message().await?.expect("a renewal");
+    assert_eq!((renewal.id(), renewal.ttl()), (lease, 60));
+    let response = client.leases().await?;
+    assert!(response.leases().iter().any(|status| status.id() == lease));
     client.lease_revoke(lease).await?;
     assert!(client.get("rs/leased", None).await?.kvs().is_empty());
     Ok(())
@@ -109,11 +108,11 @@ async fn check_locks_and_elections(mut client: Client) -> Result<(), Error> {
     let leader = campaign.leader().expect("a leader").clone();
     let proclaim = ProclaimOptions::new().with_leader(leader.clone());
     client.proclaim("two", Some(proclaim)).await?;
-    let received = client.leader("rs-election").await?;
-    assert_eq!(received.kv().expect("a leader").value(), b"two");
+    let leader_response = client.leader("rs-election").await?;
+    assert_eq!(leader_response.kv().expect("a leader").value(), b"two");
     let mut leaders = client.observe("rs-election").await?;
-    let observed = leaders.message().await?.expect("a leader");
-    assert_eq!(observed.kv().expect("a leader").value(), b"two");
+    let observe_response = leaders.message().await?.expect("a leader");
+    assert_eq!(observe_response.kv().expect("a leader").value(), b"two");
     let resign = ResignOptions::new().with_leader(leader);
     client.resign(Some(resign)).await?;
     client.lease_revoke(lease).await?;
@@ -157,10 +156,7 @@ async fn check_auth(mut client: Client, urls: &[String]) -> Result<(), Error> {
         .put("other", "6", None)
         .await
         .expect_err("no permission");
-    assert!(
-        error.to_string().contains("permission denied"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("permission denied"), "{error}");
 
     let mut root = Client::connect(urls, Some(credentials("root"))).await?;
     root.auth_disable().await?;

@@ -28,8 +28,9 @@ use crate::store::Store;
 
 const COMMAND_BYTES: usize = 256;
 const WARM_UP: Duration = Duration::from_millis(500);
-/// The same as for the other libraries. ezraft's default of 500 is chosen so that a demo triggers a snapshot.
-const SNAPSHOT_COMMANDS: u64 = 100_000;
+/// The number of commands between snapshots, the same as for the other libraries. ezraft's default of 500 is chosen so
+/// that a demo triggers a snapshot.
+const SNAPSHOT_INTERVAL: u64 = 100_000;
 /// Timeout for a member to join, and for the commands that are outstanding at the end of a run.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
@@ -114,7 +115,11 @@ async fn bench() -> BoxResult<()> {
 }
 
 /// Starts one member per port, and returns once all of them are voters.
-async fn start_cluster(dir: &Path, ports: &[String], state_bytes: usize) -> BoxResult<Vec<EzRaft<Sum>>> {
+async fn start_cluster(
+    dir: &Path,
+    ports: &[String],
+    state_bytes: usize,
+) -> BoxResult<Vec<EzRaft<Sum>>> {
     let mut members: Vec<EzRaft<Sum>> = Vec::new();
     for port in ports {
         let address = format!("127.0.0.1:{port}");
@@ -124,7 +129,7 @@ async fn start_cluster(dir: &Path, ports: &[String], state_bytes: usize) -> BoxR
             ballast: "x".repeat(state_bytes),
         };
         let config = EzConfig {
-            snapshot_interval: SNAPSHOT_COMMANDS,
+            snapshot_interval: SNAPSHOT_INTERVAL,
             ..EzConfig::default()
         };
         let member = match members.first() {
@@ -133,8 +138,8 @@ async fn start_cluster(dir: &Path, ports: &[String], state_bytes: usize) -> BoxR
         };
         let server = member.clone().serve();
         tokio::spawn(async move {
-            let stopped = io::Error::other("a member's server has stopped");
-            fail(&server.await.err().unwrap_or(stopped))
+            let stopped_error = io::Error::other("a member's server has stopped");
+            fail(&server.await.err().unwrap_or(stopped_error))
         });
         let voters = members.len() + 1;
         let wait = member.inner().wait(Some(TIMEOUT));
@@ -153,7 +158,11 @@ async fn start_cluster(dir: &Path, ports: &[String], state_bytes: usize) -> BoxR
 }
 
 /// Runs closed-loop clients that propose commands on the leader. Returns the latency of each command.
-async fn load(members: &[EzRaft<Sum>], clients: usize, duration: Duration) -> BoxResult<Vec<Duration>> {
+async fn load(
+    members: &[EzRaft<Sum>],
+    clients: usize,
+    duration: Duration,
+) -> BoxResult<Vec<Duration>> {
     let deadline = Instant::now() + duration;
     let mut tasks = JoinSet::new();
     for _ in 0..clients {
@@ -184,7 +193,8 @@ async fn load(members: &[EzRaft<Sum>], clients: usize, duration: Duration) -> Bo
     for member in members {
         member.metrics().await.running_state?;
     }
-    let latencies = latencies.map_err(|_| format!("commands are still outstanding after {TIMEOUT:?}"))?;
+    let latencies =
+        latencies.map_err(|_| format!("commands are still outstanding after {TIMEOUT:?}"))?;
     Ok(latencies.concat())
 }
 

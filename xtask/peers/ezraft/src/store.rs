@@ -80,12 +80,12 @@ impl<T: EzApp> Store<T> {
     }
 
     fn save_snapshot(&self, snapshot: &EzSnapshot) -> io::Result<()> {
-        let temporary = self.dir.join("snapshot.tmp");
-        let mut file = File::create(&temporary)?;
+        let temp_path = self.dir.join("snapshot.tmp");
+        let mut file = File::create(&temp_path)?;
         file.write_all(&rmp_serde::to_vec(&snapshot.meta).map_err(io::Error::other)?)?;
         file.write_all(snapshot.snapshot.get_ref())?;
         file.sync_all()?;
-        fs::rename(temporary, self.dir.join("snapshot"))?;
+        fs::rename(temp_path, self.dir.join("snapshot"))?;
         File::open(&self.dir)?.sync_all()
     }
 

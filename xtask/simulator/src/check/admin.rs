@@ -14,14 +14,16 @@ use crate::{
 
 /// Checks that role reads are linearizable.
 pub fn check_roles(history: &History, model: &Model) -> CheckResult {
-    for rpc in history.calls::<AuthRoleGetRequest>() {
+    for rpc in history.rpcs::<AuthRoleGetRequest>() {
         let actual = match &rpc.response {
             Ok(role) => Some(!role.perm.is_empty()),
             Err(ServerError::Apply(ApplyError::RoleNotFound)) => None,
             Err(_) => continue,
         };
         let role = model.auth.roles.get(&rpc.request.role);
-        let allowed = role.map_or(vec![None], |role| role.during(rpc.sent_at..rpc.finished_at));
+        let allowed = role.map_or(vec![None], |role| {
+            role.values_during(rpc.sent_at..rpc.finished_at)
+        });
         if !allowed.contains(&actual) {
             let evidence =
                 format!("{rpc}\nwhether the role has a permission in the log: {allowed:?}");
@@ -34,7 +36,7 @@ pub fn check_roles(history: &History, model: &Model) -> CheckResult {
 /// Checks that alarm reads are linearizable.
 pub fn check_alarms(history: &History, model: &Model) -> CheckResult {
     for (rpc, response) in history.responses::<AlarmRequest>() {
-        let allowed = model.alarm.during(rpc.sent_at..rpc.finished_at);
+        let allowed = model.alarm.values_during(rpc.sent_at..rpc.finished_at);
         if rpc.request.action() == AlarmAction::Get
             && !allowed.contains(&!response.alarms.is_empty())
         {
@@ -72,10 +74,11 @@ pub fn check_backups(history: &History, model: &Model) -> CheckResult {
         let revision = response.header.unwrap_or_default().revision;
         let keys = model.keys.range(b"a", b"z", revision);
         if !(*known..=model.keys.revision).contains(&revision) || response.kvs != keys {
-            let restored = summarize(response);
+            let restored_summary = summarize(response);
             let keys = summarize(&keys);
-            let evidence =
-                format!("{description}\nthe restored member has {restored}\nthe log has {keys}");
+            let evidence = format!(
+                "{description}\nthe restored member has {restored_summary}\nthe log has {keys}"
+            );
             return report_violation("backup: it is old or wrong", *at, evidence);
         }
     }

@@ -29,12 +29,12 @@ use crate::{
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(100_000 / CLOCK_RATES[0] as u64);
 /// Maximum time without service: two election timeouts until a member campaigns, and one for the election and the first
 /// entry.
-pub const SERVICE_MAX: Duration = ELECTION_TIMEOUT.saturating_mul(3);
+pub const MAX_OUTAGE: Duration = ELECTION_TIMEOUT.saturating_mul(3);
 /// An election counts as lost if no healthy member is the leader after this time.
-const ELECTION_MAX: Duration = Duration::from_millis(500);
+const MAX_ELECTION_TIME: Duration = Duration::from_millis(500);
 /// With pre-vote, elections that keep failing for this long can no longer be put down to chance.
 const MAX_LOST_ELECTION_STREAK: Duration = Duration::from_secs(10);
-/// Offset between the successive periods that [`find_steady`] tries.
+/// Offset between the successive periods that [`find_steady_period`] tries.
 const SEARCH_STEP: Duration = Duration::from_millis(250);
 
 type Period = Range<Duration>;
@@ -42,7 +42,9 @@ type Period = Range<Duration>;
 /// Returns the members that are healthy throughout a period. Returns `None` if they are not a majority, or if a
 /// leader's links only partly work, because raft may keep such a leader forever.
 pub fn healthy_majority(history: &History, period: &Period) -> Option<Vec<usize>> {
-    history.formed_at.filter(|formed| *formed <= period.start)?;
+    history
+        .formed_at
+        .filter(|formed_at| *formed_at <= period.start)?;
     let (_, members) = history
         .machines
         .iter()
@@ -56,9 +58,9 @@ pub fn healthy_majority(history: &History, period: &Period) -> Option<Vec<usize>
             && !starts.any(|(at, _)| overlaps_with_recovery(&(*at..*at), period))
     };
     let healthy: Vec<_> = members.iter().copied().filter(is_healthy).collect();
-    let elected_by = |at| history.leaders.partition_point(|leader| leader.at <= at);
-    let leaders =
-        &history.leaders[elected_by(period.start).saturating_sub(1)..elected_by(period.end)];
+    let leader_count_at = |at| history.leaders.partition_point(|leader| leader.at <= at);
+    let leaders = &history.leaders
+        [leader_count_at(period.start).saturating_sub(1)..leader_count_at(period.end)];
     let is_flaky = |(fault_period, injection): &(Period, InjectedFault)| match injection.fault {
         Fault::Split
         | Fault::Deaf
@@ -87,16 +89,16 @@ pub fn steady_majority(history: &History, period: &Period) -> Option<Vec<usize>>
     is_steady.then_some(healthy)
 }
 
-/// Finds the first steady period of the given length inside `within` that `predicate` accepts.
-pub fn find_steady(
+/// Finds the first steady period of the given length inside `search_range` that `predicate` accepts.
+pub fn find_steady_period(
     history: &History,
-    within: Period,
+    search_range: Period,
     length: Duration,
     predicate: impl Fn(&Period) -> bool,
 ) -> Option<Period> {
-    let starts = (0..).map(|steps| within.start + SEARCH_STEP * steps);
+    let starts = (0..).map(|steps| search_range.start + SEARCH_STEP * steps);
     let periods = starts.map(|start| start..start + length);
-    let mut periods = periods.take_while(|period| period.end <= within.end);
+    let mut periods = periods.take_while(|period| period.end <= search_range.end);
     periods.find(|period| predicate(period) && steady_majority(history, period).is_some())
 }
 
@@ -104,7 +106,7 @@ pub fn find_steady(
 pub fn checked_seconds(history: &History) -> u64 {
     let is_checked = |at: &Duration| {
         let has_fault = history.faults.iter().any(|(period, _)| period.contains(at));
-        has_fault && steady_majority(history, &(at.saturating_sub(SERVICE_MAX)..*at)).is_some()
+        has_fault && steady_majority(history, &(at.saturating_sub(MAX_OUTAGE)..*at)).is_some()
     };
     let seconds = (0..history.end.as_secs()).map(Duration::from_secs);
     seconds.filter(is_checked).count() as u64
@@ -167,11 +169,11 @@ fn has_election_lost_by_chance(history: &History, healthy: &[usize], period: &Pe
         healthy_campaigns.map(|(at, _)| *at)
     };
     let has_pre_vote = history.settings.flag("--pre-vote") != Some("false");
-    let is_chance = |at: Duration| {
+    let is_due_to_chance = |at: Duration| {
         let elections = history
             .leaders
             .iter()
-            .map(|leader| leader.at + ELECTION_MAX);
+            .map(|leader| leader.at + MAX_ELECTION_TIME);
         let streak_start = fault_transitions(history)
             .chain(elections)
             .filter(|time| *time <= at)
@@ -180,6 +182,8 @@ fn has_election_lost_by_chance(history: &History, healthy: &[usize], period: &Pe
         !has_pre_vote || first.is_none_or(|first| at < first + MAX_LOST_ELECTION_STREAK)
     };
     campaign_times().any(|at| {
-        period.contains(&at) && !has_healthy_leader_at(at + ELECTION_MAX) && is_chance(at)
+        period.contains(&at)
+            && !has_healthy_leader_at(at + MAX_ELECTION_TIME)
+            && is_due_to_chance(at)
     })
 }

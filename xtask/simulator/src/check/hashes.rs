@@ -36,9 +36,9 @@ pub fn check_hashes_match(history: &History, log: &[&Applied]) -> CheckResult {
             );
         }
     };
-    for ((compacted, revision), (rpc, hash)) in hashes {
+    for ((compact_revision, revision), (rpc, hash)) in hashes {
         if let Ok((expected, _)) = store.reader().hash_kv(revision)
-            && expected.compact_revision == compacted
+            && expected.compact_revision == compact_revision
             && expected.hash != hash
         {
             let evidence = format!("{rpc}\na store without faults has {expected:?}");

@@ -17,7 +17,7 @@ use node_bin::grpc::error::ServerError;
 
 use super::{CheckResult, report_violation};
 use crate::{
-    history::{Call, History, is_rejection, summarize},
+    history::{History, Rpc, is_rejection, summarize},
     model::{KvResponse, Model},
 };
 
@@ -80,15 +80,15 @@ impl KvRequest for RangeRequest {
 /// Checks that each response matches the model.
 pub fn check_responses(history: &History, model: &Model) -> CheckResult {
     history
-        .calls::<PutRequest>()
+        .rpcs::<PutRequest>()
         .try_for_each(|rpc| check_write(rpc, model))?;
     history
-        .calls::<DeleteRangeRequest>()
+        .rpcs::<DeleteRangeRequest>()
         .try_for_each(|rpc| check_write(rpc, model))?;
     history
-        .calls::<TxnRequest>()
+        .rpcs::<TxnRequest>()
         .try_for_each(|rpc| check_write(rpc, model))?;
-    history.calls().try_for_each(|rpc| check_read(rpc, model))?;
+    history.rpcs().try_for_each(|rpc| check_read(rpc, model))?;
     for (rpc, _) in history.responses::<CompactionRequest>() {
         if model.compact_revision_at(rpc.finished_at) < rpc.request.revision {
             return report_violation(
@@ -101,7 +101,7 @@ pub fn check_responses(history: &History, model: &Model) -> CheckResult {
     Ok(())
 }
 
-fn check_write<M: KvRequest>(rpc: &Call<M>, model: &Model) -> CheckResult {
+fn check_write<M: KvRequest>(rpc: &Rpc<M>, model: &Model) -> CheckResult {
     let entries = model.writes.get(&rpc.request.encode_to_vec());
     let entries = entries.map_or(&[][..], Vec::as_slice);
     let rule = match (&rpc.response, entries) {
@@ -123,18 +123,18 @@ fn check_write<M: KvRequest>(rpc: &Call<M>, model: &Model) -> CheckResult {
     )
 }
 
-fn check_read(rpc: &Call<RangeRequest>, model: &Model) -> CheckResult {
+fn check_read(rpc: &Rpc<RangeRequest>, model: &Model) -> CheckResult {
     let request = &rpc.request;
     let explanation = match &rpc.response {
         Ok(response) => {
-            let newest = response.header.unwrap_or_default().revision;
+            let header_revision = response.header.unwrap_or_default().revision;
             let revision = if request.revision > 0 {
                 request.revision
             } else {
-                newest
+                header_revision
             };
             let keys = model.keys.range(&request.key, &request.range_end, revision);
-            if (revision..=model.keys.revision).contains(&newest)
+            if (revision..=model.keys.revision).contains(&header_revision)
                 && response.kvs == keys
                 && response.count == keys.len() as i64
             {

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Maximum delay between a lease's expiry and its revocation. A new leader adds up to two election timeouts.
-pub const REVOCATION_MAX: Duration = Duration::from_secs(3);
+pub const MAX_REVOCATION_DELAY: Duration = Duration::from_secs(3);
 
 pub fn check_lifetimes(history: &History, model: &Model) -> CheckResult {
     let check_ttl = |rpc: &dyn Display, (sent_at, finished_at), id, ttl: i64| {
@@ -22,7 +22,7 @@ pub fn check_lifetimes(history: &History, model: &Model) -> CheckResult {
         };
         // The fastest clock expires it first.
         let earliest_expiry = sent_at + Duration::from_secs(ttl as u64) * 100 / CLOCK_RATES[1];
-        let mut revocations = history.calls::<LeaseRevokeRequest>();
+        let mut revocations = history.rpcs::<LeaseRevokeRequest>();
         match lease.revoked_at {
             Some(at)
                 if at < earliest_expiry
@@ -38,13 +38,13 @@ pub fn check_lifetimes(history: &History, model: &Model) -> CheckResult {
             _ => Ok(()),
         }
     };
-    for (rpc, granted) in history.responses::<LeaseGrantRequest>() {
-        check_ttl(rpc, (rpc.sent_at, rpc.finished_at), granted.id, granted.ttl)?;
+    for (rpc, grant) in history.responses::<LeaseGrantRequest>() {
+        check_ttl(rpc, (rpc.sent_at, rpc.finished_at), grant.id, grant.ttl)?;
     }
-    for (rpc, renewed) in history.responses::<LeaseKeepAliveRequest>() {
+    for (rpc, renewal) in history.responses::<LeaseKeepAliveRequest>() {
         let id = rpc.request.id;
-        if renewed.ttl > 0 {
-            check_ttl(rpc, (rpc.sent_at, rpc.finished_at), id, renewed.ttl)?;
+        if renewal.ttl > 0 {
+            check_ttl(rpc, (rpc.sent_at, rpc.finished_at), id, renewal.ttl)?;
         } else if revoked_at(model, id, rpc.sent_at) > rpc.finished_at {
             let evidence = format!("{rpc}\nno member had revoked the lease by then");
             return report_violation(
@@ -70,10 +70,10 @@ fn revoked_at(model: &Model, id: i64, at: Duration) -> Duration {
 
 fn check_expiry(history: &History, lease: &Lease) -> CheckResult {
     let renewals = history
-        .calls::<LeaseKeepAliveRequest>()
+        .rpcs::<LeaseKeepAliveRequest>()
         .filter(|rpc| rpc.request.id == lease.id);
     let renewed_at = renewals.fold(lease.granted_at, |last, rpc| last.max(rpc.finished_at));
-    let max_lifetime = lease.ttl * 100 / CLOCK_RATES[0] + REVOCATION_MAX;
+    let max_lifetime = lease.ttl * 100 / CLOCK_RATES[0] + MAX_REVOCATION_DELAY;
     // A fault may cause a leader change, which resets every lease to its full TTL.
     let mut faults: Vec<_> = history
         .faults

@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 
 use super::{CheckResult, report_violation};
 use crate::{
-    history::LedgerCall,
+    history::LedgerRpc,
     ledger::{Request, View, chain_hash},
 };
 
 /// Checks all RPCs against the final list, which was read after all others. The RPCs must be sorted by completion time.
-pub fn check_linearizable(rpcs: &[LedgerCall]) -> CheckResult {
-    let successful = || {
+pub fn check_linearizable(rpcs: &[LedgerRpc]) -> CheckResult {
+    let successful_rpcs = || {
         rpcs.iter()
             .filter_map(|rpc| Some((rpc, rpc.response.as_ref().ok()?)))
     };
     let Some((last, View { numbers, .. })) =
-        successful().rfind(|(rpc, _)| rpc.request == Request::List)
+        successful_rpcs().rfind(|(rpc, _)| rpc.request == Request::List)
     else {
         return report_violation(
             "ledger: no member has listed it",
@@ -58,8 +58,8 @@ pub fn check_linearizable(rpcs: &[LedgerCall]) -> CheckResult {
         return report_violation(rule, rpc.time.end, rpc.to_string());
     }
     // The RPCs that were the first to report a length.
-    let mut first_reports: Vec<(&LedgerCall, usize)> = Vec::new();
-    for (rpc, view) in successful() {
+    let mut first_reports: Vec<(&LedgerRpc, usize)> = Vec::new();
+    for (rpc, view) in successful_rpcs() {
         let prior_length = view.length - usize::from(matches!(rpc.request, Request::Append { .. }));
         if let Some((earlier, length)) = first_reports
             .iter()
@@ -109,7 +109,7 @@ mod tests {
         ]);
         let rpcs = rpcs.map(|(i, (request, response))| {
             let time = Duration::from_secs(2 * i)..Duration::from_secs(2 * i + 1);
-            LedgerCall {
+            LedgerRpc {
                 member: 0,
                 time,
                 request,
@@ -131,17 +131,17 @@ mod tests {
 
     #[test]
     fn each_ledger_rule_detects_its_violation() {
-        let failed = |may_still_apply| {
+        let failure = |may_still_apply| {
             Err(Failure {
                 cause: String::new(),
                 may_still_apply,
             })
         };
-        assert_eq!(violated_rule(append(8), failed(true), &[7, 8]), None);
+        assert_eq!(violated_rule(append(8), failure(true), &[7, 8]), None);
         assert_eq!(violated_rule(Request::ReadLocal, view_of(&[]), &[7]), None);
         for (request, response, list, expected) in [
-            (append(8), failed(true), &[7, 8, 8][..], "twice"),
-            (append(8), failed(false), &[7, 8], "refused"),
+            (append(8), failure(true), &[7, 8, 8][..], "twice"),
+            (append(8), failure(false), &[7, 8], "refused"),
             (append(8), view_of(&[7, 8]), &[7], "lost"),
             (append(8), view_of(&[7, 8]), &[7, 9, 8], "another place"),
             (Request::Read, view_of(&[9]), &[7], "another list"),

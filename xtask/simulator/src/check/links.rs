@@ -13,22 +13,22 @@ use crate::{
 /// Allowance for a link's traffic other than entries: heartbeats, reads and message headers.
 const OVERHEAD_BYTES: usize = 4 << 20;
 /// The 7 s request timeout as measured by the slowest clock, plus a few ticks.
-const BLOCKED_MAX: Duration = Duration::from_secs(9);
+const MAX_BLOCKED_TIME: Duration = Duration::from_secs(9);
 /// A request that has waited this long has been proposed to raft.
-const PROPOSED_AFTER: Duration = Duration::from_millis(400);
+const MAX_PROPOSAL_DELAY: Duration = Duration::from_millis(400);
 /// If syncs take at most this long, a new WAL segment is ready within the request timeout.
 const MAX_SYNC_MS: u64 = 1500;
 
 /// Checks that a link carries the log only once, unless a fault loses messages.
 pub fn check_traffic(history: &History) -> CheckResult {
-    let loses_nothing = |(time, injection): &(Range<Duration>, InjectedFault)| match injection.fault
+    let is_lossless = |(period, injection): &(Range<Duration>, InjectedFault)| match injection.fault
     {
         Fault::Narrow { .. } | Fault::HungDisk { .. } => true,
-        // Before the clients have written anything large.
-        Fault::Kill => time.start < RECOVERY_TIMEOUT / 2,
+        // A kill loses nothing if it happens before the clients have written anything large.
+        Fault::Kill => period.start < RECOVERY_TIMEOUT / 2,
         _ => false,
     };
-    if history.snapshots > 0 || !history.faults.iter().all(loses_nothing) {
+    if history.snapshots > 0 || !history.faults.iter().all(is_lossless) {
         return Ok(());
     }
     let log_size = log_bytes(history);
@@ -64,11 +64,11 @@ pub fn check_catch_up(history: &History) -> CheckResult {
         return Ok(());
     }
     let mut injections = history.faults.iter().map(|(_, injection)| injection);
-    let narrow = injections
+    let bandwidth_fault = injections
         .clone()
         .find(|injection| matches!(injection.fault, Fault::Narrow { .. }));
-    let (Some(&[follower]), [first, ..]) = (
-        narrow.map(|injection| &injection.members[..]),
+    let (Some(&[follower]), [first_leader, ..]) = (
+        bandwidth_fault.map(|injection| &injection.members[..]),
         &history.leaders[..],
     ) else {
         return Ok(());
@@ -78,19 +78,19 @@ pub fn check_catch_up(history: &History) -> CheckResult {
         matches!(
             injection.fault,
             Narrow { .. } | Firewall | Deaf | Mute | Kill
-        ) && !injection.members.contains(&first.member)
+        ) && !injection.members.contains(&first_leader.member)
     };
-    let has_restarted = history.faults.iter().any(|(time, injection)| {
+    let has_restarted = history.faults.iter().any(|(period, injection)| {
         injection.fault == Fault::Kill
             && injection.members.contains(&follower)
-            && time.start >= RECOVERY_TIMEOUT / 2
+            && period.start >= RECOVERY_TIMEOUT / 2
     });
     if has_restarted
         || !injections.all(is_covered)
         || history
             .leaders
             .iter()
-            .any(|leader| leader.member != first.member)
+            .any(|leader| leader.member != first_leader.member)
     {
         return Ok(());
     }
@@ -105,7 +105,7 @@ pub fn check_catch_up(history: &History) -> CheckResult {
     let needed_bytes = log_bytes(history);
     let sent_bytes = history
         .traffic
-        .get(&(first.member, follower))
+        .get(&(first_leader.member, follower))
         .copied()
         .unwrap_or(0);
     if sent_bytes > needed_bytes + (needed_bytes / 5).max(OVERHEAD_BYTES) {
@@ -122,26 +122,26 @@ pub fn check_catch_up(history: &History) -> CheckResult {
 
 /// Checks that a leader does not stay ready while it commits nothing.
 pub fn check_blocked_leaders(history: &History) -> CheckResult {
-    let ready = history
+    let ready_probes = history
         .probes
         .iter()
         .filter(|probe| probe.is_ready == Some(true));
-    for probe in ready {
+    for probe in ready_probes {
         let member = probe.member;
         let at = probe.time.start;
         let leader = history.leaders.iter().rfind(|leader| leader.at <= at);
         let Some(leader) = leader.filter(|leader| leader.member == member) else {
             continue;
         };
-        let applied = history
+        let last_applied = history
             .applied
             .iter()
             .rfind(|applied| applied.at <= probe.time.end);
-        let since = applied.map_or(leader.at, |applied| applied.at.max(leader.at));
+        let last_progress_at = last_applied.map_or(leader.at, |applied| applied.at.max(leader.at));
         let has_resigned = |(resigned_at, resigned_member): &(Duration, usize)| {
             *resigned_member == member && (leader.at..probe.time.end).contains(resigned_at)
         };
-        if at < since + BLOCKED_MAX
+        if at < last_progress_at + MAX_BLOCKED_TIME
             || history.election_events.iter().any(has_resigned)
             || faults_affecting(history, member, &(leader.at..probe.time.end))
                 .next()
@@ -149,12 +149,14 @@ pub fn check_blocked_leaders(history: &History) -> CheckResult {
         {
             continue;
         }
-        let blocked = history.calls::<PutRequest>().find(|rpc| {
+        let blocked_put = history.rpcs::<PutRequest>().find(|rpc| {
             let has_waited =
-                rpc.response.is_err() && rpc.finished_at >= rpc.sent_at + PROPOSED_AFTER;
-            rpc.member == member && has_waited && (since..at - BLOCKED_MAX).contains(&rpc.sent_at)
+                rpc.response.is_err() && rpc.finished_at >= rpc.sent_at + MAX_PROPOSAL_DELAY;
+            rpc.member == member
+                && has_waited
+                && (last_progress_at..at - MAX_BLOCKED_TIME).contains(&rpc.sent_at)
         });
-        if let Some(rpc) = blocked {
+        if let Some(rpc) = blocked_put {
             let evidence = format!("{rpc}\n{}  nothing was applied, and it is ready", Time(at));
             return report_violation(
                 "health: a leader that commits nothing is ready",
@@ -169,25 +171,25 @@ pub fn check_blocked_leaders(history: &History) -> CheckResult {
 /// Checks that all members stay ready and the leader does not change while all disks are equally slow. The first syncs
 /// are exempt, because they cannot show yet that all disks are slow.
 pub fn check_slow_disks(history: &History) -> CheckResult {
-    let [(time, injection)] = &history.faults[..] else {
+    let [(fault_period, injection)] = &history.faults[..] else {
         return Ok(());
     };
     let is_slow = matches!(injection.fault, Fault::SlowDisk { ms } if ms <= MAX_SYNC_MS);
     if !is_slow || injection.members.len() < history.settings.members {
         return Ok(());
     }
-    let time = time.start + RECOVERY_TIMEOUT..time.end;
+    let period = fault_period.start + RECOVERY_TIMEOUT..fault_period.end;
     let mut probes = history
         .probes
         .iter()
-        .filter(|probe| time.contains(&probe.time.start));
-    let unready = probes.find(|probe| probe.is_ready == Some(false));
-    let elected = history
+        .filter(|probe| period.contains(&probe.time.start));
+    let unready_probe = probes.find(|probe| probe.is_ready == Some(false));
+    let new_leader = history
         .leaders
         .iter()
-        .find(|leader| time.contains(&leader.at));
-    let problem = (unready.map(|probe| (probe.time.start, probe.member, "is not ready")))
-        .or(elected.map(|leader| (leader.at, leader.member, "takes over")));
+        .find(|leader| period.contains(&leader.at));
+    let problem = (unready_probe.map(|probe| (probe.time.start, probe.member, "is not ready")))
+        .or(new_leader.map(|leader| (leader.at, leader.member, "takes over")));
     problem.map_or(Ok(()), |(at, member, description)| {
         let evidence = format!("{}  n{member} {description}", Time(at));
         report_violation("health: a slow disk counts as down", at, evidence)

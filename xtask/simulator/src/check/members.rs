@@ -77,15 +77,16 @@ fn check_terms(history: &History) -> CheckResult {
         format!("{}  n{member} {verb} in term {term}\n", Time(*at))
     };
     for leader in &history.leaders {
-        let is_before = |other: &&Leadership| other.term == leader.term && other.at < leader.at;
-        let mut leaders = history.leaders.iter().filter(is_before);
+        let is_earlier_in_term =
+            |other: &&Leadership| other.term == leader.term && other.at < leader.at;
+        let mut leaders = history.leaders.iter().filter(is_earlier_in_term);
         let (rule, first) = if let Some(other) = leaders.find(|other| other.member != leader.member)
         {
             (
                 "agreement: a term has two leaders",
                 describe(other, "leads"),
             )
-        } else if let Some(follower) = history.followers.iter().find(is_before) {
+        } else if let Some(follower) = history.followers.iter().find(is_earlier_in_term) {
             (
                 "agreement: a term begins twice",
                 describe(follower, "follows"),
@@ -129,9 +130,9 @@ pub fn check_memory(history: &History, model: &Model) -> CheckResult {
             .map(Message::encoded_len)
             .sum::<usize>()
     };
-    let compacted = model.compact_revision_at(history.end);
-    let kvs_at_compaction = model.keys.range(b"a", b"z", compacted);
-    let data_bytes = bytes_after(compacted)
+    let compact_revision = model.compact_revision_at(history.end);
+    let kvs_at_compaction = model.keys.range(b"a", b"z", compact_revision);
+    let data_bytes = bytes_after(compact_revision)
         + kvs_at_compaction
             .iter()
             .map(Message::encoded_len)

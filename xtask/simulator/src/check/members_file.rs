@@ -10,12 +10,15 @@ use kvstore::Request;
 
 use super::{CheckResult, report_violation};
 use crate::{
-    history::{History, ListEvent, LoggedChange, LoggedMember, Membership, Observation, Time},
+    history::{
+        History, LoggedChange, LoggedMember, MembersFileEvent, Membership, Observation, Time,
+    },
     model::decode_request,
     plan::{Fault, machines_in},
 };
 
-/// The maximum age of what a decision is based on: two reads of a file, a waiting member's round, and a survey.
+/// The maximum age of the information behind a decision: two reads of a file, one polling round of a waiting member,
+/// and one query of the other members.
 const WINDOW: Duration = Duration::from_secs(8);
 
 /// The window before a decision.
@@ -35,8 +38,8 @@ impl<'h> Window<'h> {
     /// Returns the usable lists that a machine had at any time in the window, with their versions.
     fn held_lists(&self, machine: usize) -> Vec<(usize, u8)> {
         let mut lists = Vec::new();
-        for (at, event_machine, event) in &self.history.list_events {
-            if let ListEvent::File(version, listing) = event
+        for (at, event_machine, event) in &self.history.members_file_events {
+            if let MembersFileEvent::File(version, listing) = event
                 && *event_machine == machine
                 && *at <= self.to
             {
@@ -55,7 +58,7 @@ impl<'h> Window<'h> {
 
     /// Whether a single fault kept a machine from responding to `requester` throughout the window.
     fn is_silent(&self, machine: usize, requester: usize) -> bool {
-        self.history.faults.iter().any(|(time, injection)| {
+        self.history.faults.iter().any(|(period, injection)| {
             let affects = |candidate| injection.members.contains(&candidate);
             let silences = match injection.fault {
                 Fault::Kill | Fault::PowerLoss => affects(machine),
@@ -63,27 +66,29 @@ impl<'h> Window<'h> {
                 _ => false,
             };
             // Faults injected at startup begin slightly after time zero.
-            silences && time.start <= self.from.max(Duration::from_secs(1)) && time.end >= self.to
+            silences
+                && period.start <= self.from.max(Duration::from_secs(1))
+                && period.end >= self.to
         })
     }
 
     /// Whether there was no fault other than an immediate restart, so that every running member has responded.
     fn is_fault_free(&self) -> bool {
         let mut faults = (self.history.faults.iter())
-            .filter(|(time, _)| time.end - time.start > Duration::from_millis(10));
-        faults.all(|(time, _)| time.end + WINDOW < self.from || time.start > self.to)
+            .filter(|(period, _)| period.end - period.start > Duration::from_millis(10));
+        faults.all(|(period, _)| period.end + WINDOW < self.from || period.start > self.to)
     }
 
     /// Whether every list that a machine held names a member that had its data throughout the window.
     fn lists_intact_member(&self, machine: usize) -> bool {
         let history = self.history;
-        let mut intact = history.membership_at(self.to);
-        intact.retain(|_, member| {
+        let mut intact_members = history.membership_at(self.to);
+        intact_members.retain(|_, member| {
             history.has_published(member, self.from) && !history.has_lost_data(member, self.to)
         });
         let mut lists = self.held_lists(machine).into_iter();
         lists.all(|(_, machine_set)| {
-            intact
+            intact_members
                 .values()
                 .any(|member| machine_set >> member.machine & 1 == 1)
         })
@@ -91,15 +96,19 @@ impl<'h> Window<'h> {
 
     /// Whether a machine has applied entries since it last lost its data.
     fn has_data(&self, machine: usize) -> bool {
-        let losses = self.history.event_times(machine, ListEvent::LosesData);
-        let since = losses.filter(|at| *at <= self.to).max().unwrap_or_default();
+        let losses = self
+            .history
+            .event_times(machine, MembersFileEvent::LosesData);
+        let last_loss_at = losses.filter(|at| *at <= self.to).max().unwrap_or_default();
         let mut applied = self.history.applied.iter();
-        applied.any(|applied| applied.member == machine && (since..self.from).contains(&applied.at))
+        applied.any(|applied| {
+            applied.member == machine && (last_loss_at..self.from).contains(&applied.at)
+        })
     }
 }
 
 pub fn check_bootstraps(history: &History) -> CheckResult {
-    for &(at, machine_id, event) in &history.list_events {
+    for &(at, machine_id, event) in &history.members_file_events {
         let window = Window::before(history, at);
         let is_agreed = |(_, machine_set): (usize, u8)| {
             // Without faults, a running cluster reaches its wiped members while they listen.
@@ -117,7 +126,7 @@ pub fn check_bootstraps(history: &History) -> CheckResult {
                         && !window.has_data(machine)
                 })
         };
-        if event == ListEvent::Bootstraps
+        if event == MembersFileEvent::Bootstraps
             && !window.held_lists(machine_id).into_iter().any(is_agreed)
         {
             let rule = "members file 1: a cluster is bootstrapped without all listed members";
@@ -149,7 +158,7 @@ pub fn check_changes(history: &History) -> CheckResult {
         };
         let leader = history.leaders.iter().find(|leader| leader.term == term);
         let decided_at = leader.and_then(|leader| {
-            let times = history.event_times(leader.member, ListEvent::Decides(change.id));
+            let times = history.event_times(leader.member, MembersFileEvent::Decides(change.id));
             times.filter(|time| (leader.at..=at).contains(time)).max()
         });
         let Some((leader, decided_at)) = leader.zip(decided_at) else {
@@ -157,7 +166,7 @@ pub fn check_changes(history: &History) -> CheckResult {
         };
         let window = Window::before(history, decided_at);
         let lists = window.held_lists(leader.member).into_iter();
-        // `Ok` sorts before `Err`, so one list that justifies the change is enough.
+        // `Ok` sorts before `Err`, so the change is accepted if any one list justifies it.
         match lists
             .map(|(_, machine_set)| {
                 check_justified(change, window, leader.member, machine_set, applied_version)
@@ -257,24 +266,24 @@ fn check_justified(
 /// Checks what members do with their IDs, their files and their clients.
 pub fn check_data(history: &History) -> CheckResult {
     let changes = history.membership_changes();
-    for &(at, machine_id, event) in &history.list_events {
+    for &(at, machine_id, event) in &history.members_file_events {
         let fail =
             |rule| report_violation(rule, at, format!("{}  n{machine_id} {event:x?}", Time(at)));
         let has_run = |member: &LoggedMember| {
             member.machine == machine_id && history.has_published(member, at)
         };
         match event {
-            ListEvent::Joins(id)
+            MembersFileEvent::Joins(id)
                 if changes
                     .iter()
                     .any(|change| change.after.get(&id).is_some_and(has_run)) =>
             {
                 return fail("members file 3: an ID that has started is reused");
             }
-            ListEvent::SetsAside if history.membership_at(at).values().any(has_run) => {
+            MembersFileEvent::SetsAside if history.membership_at(at).values().any(has_run) => {
                 return fail("members file 6: a current member's files are set aside");
             }
-            ListEvent::FindsNoCopy
+            MembersFileEvent::FindsNoCopy
                 if Window::before(history, at).lists_intact_member(machine_id) =>
             {
                 return fail(

@@ -31,7 +31,7 @@ struct Machine {
     is_wiped_by_rollout: bool,
     /// Whether its files come from a join that has not progressed far enough to serve. Their log may be empty.
     is_joining: bool,
-    /// The same for its previous files, which a volume that is mounted late brings back.
+    /// Like `is_joining`, but for its previous files, which come back if their volume is mounted late.
     was_joining: bool,
 }
 
@@ -100,7 +100,7 @@ fn replay(history: &History) -> CheckResult<Vec<usize>> {
             {
                 return fail("identity: a member joins a stranger's cluster");
             }
-            // It lost its log before the others knew that it had run.
+            // The member may have lost its log before the others knew that it had run.
             Observation::Joins { is_learner, .. } => {
                 is_loss_tolerated |= !is_learner && machine.is_emptied && !machine.has_served;
                 machine.is_joining = true;
@@ -209,10 +209,10 @@ mod tests {
             (1, Observation::Serves),
             (0, files),
         ];
-        let after_exit_of = |machine_id| {
+        let rule_after_exit = |machine_id| {
             violated_rule(&[&observations[..], &[(machine_id, Observation::Fails)]].concat())
         };
-        assert_eq!(after_exit_of(0), "");
-        assert!(after_exit_of(1).contains("intact data exits"));
+        assert_eq!(rule_after_exit(0), "");
+        assert!(rule_after_exit(1).contains("intact data exits"));
     }
 }

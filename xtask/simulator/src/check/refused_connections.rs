@@ -24,17 +24,16 @@ pub fn check_elections(history: &History) -> CheckResult {
     {
         return Ok(());
     }
-    for (time, injection) in &history.faults {
+    for (period, injection) in &history.faults {
         let leader = history
             .leaders
             .iter()
-            .rfind(|leadership| leadership.at < time.start);
-        let nearby_faults = history
-            .faults
-            .iter()
-            .filter(|(other, _)| other.start <= time.end && time.start < other.end + SETTLE_TIME);
+            .rfind(|leadership| leadership.at < period.start);
+        let nearby_faults = history.faults.iter().filter(|(other, _)| {
+            other.start <= period.end && period.start < other.end + SETTLE_TIME
+        });
         let Some(leader) = leader.filter(|leadership| {
-            leadership.at + SETTLE_TIME <= time.start && nearby_faults.count() == 1
+            leadership.at + SETTLE_TIME <= period.start && nearby_faults.count() == 1
         }) else {
             continue;
         };
@@ -44,15 +43,15 @@ pub fn check_elections(history: &History) -> CheckResult {
             (_, [member]) => *member != leader.member,
             _ => false,
         };
-        let deadline = time.start + EARLY_ELECTION_LIMIT;
+        let deadline = period.start + EARLY_ELECTION_LIMIT;
         let has_crashed = injection.fault == Fault::Kill
             && injection.members == [leader.member]
-            && deadline < time.end;
+            && deadline < period.end;
         let elected_at = history
             .leaders
             .iter()
             .map(|leadership| leadership.at)
-            .find(|at| time.contains(at));
+            .find(|at| period.contains(at));
         // A replica transfers leadership before it writes a slow snapshot, and logs the transfer after the election.
         let was_transferred = |elected_at| {
             let mut transfers = history.snapshot_transfers.iter();
@@ -71,7 +70,7 @@ pub fn check_elections(history: &History) -> CheckResult {
         };
         let evidence = format!(
             "{}  {:?} at {:?}, while n{} leads",
-            Time(time.start),
+            Time(period.start),
             injection.fault,
             injection.members,
             leader.member

@@ -28,13 +28,13 @@ pub fn check_requests(history: &History) -> CheckResult {
     check_served::<RangeRequest>(history)?;
     check_served::<AuthenticateRequest>(history)?;
     check_served::<LeaseKeepAliveRequest>(history)?;
-    for (rpc, renewed) in history.responses::<LeaseKeepAliveRequest>() {
-        if renewed.ttl <= 0 {
+    for (rpc, renewal) in history.responses::<LeaseKeepAliveRequest>() {
+        if renewal.ttl <= 0 {
             return report_violation("restart: a lease expires", rpc.finished_at, rpc.to_string());
         }
     }
     let stopped_message = Error::from(ErrorKind::Ended(ShutdownReason::Stopped)).to_string();
-    for rpc in &history.ledger_calls {
+    for rpc in &history.ledger_rpcs {
         if let Err(failure) = &rpc.response
             && (failure.may_still_apply
                 || ![NO_CONNECTION, &stopped_message].contains(&&*failure.cause))
@@ -46,7 +46,7 @@ pub fn check_requests(history: &History) -> CheckResult {
 }
 
 fn check_served<M: Method>(history: &History) -> CheckResult {
-    for rpc in history.calls::<M>() {
+    for rpc in history.rpcs::<M>() {
         match &rpc.response {
             Ok(_) | Err(ServerError::Apply(_)) => {}
             Err(ServerError::Other(cause)) if cause == NO_CONNECTION => {}

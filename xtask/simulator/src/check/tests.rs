@@ -17,7 +17,7 @@ use testkit::request;
 
 use super::*;
 use crate::{
-    history::{Applied, Call, Entry, InjectedFault, Leadership, LockHold, Survivor, Watch},
+    history::{Applied, Entry, InjectedFault, Leadership, LockHold, Rpc, Survivor, Watch},
     plan::{Connections, Fault},
 };
 
@@ -39,7 +39,7 @@ fn put(revision: i64) -> PutRequest {
     request::put("key", revision.to_string())
 }
 
-/// The key at this revision.
+/// The key-value pair at this revision.
 fn kv(revision: i64) -> KeyValue {
     let PutRequest { key, value, .. } = put(revision);
     KeyValue {
@@ -75,7 +75,7 @@ impl History {
         request: M,
         response: Result<M::Response, ServerError>,
     ) {
-        self.add(Call {
+        self.add_rpc(Rpc {
             member: 0,
             sent_at: secs(at),
             finished_at: secs(at),
@@ -203,12 +203,12 @@ fn violated_rule(change: impl FnOnce(&mut History)) -> Option<&'static str> {
 }
 
 #[track_caller]
-fn accepts(change: impl FnOnce(&mut History)) {
+fn assert_accepted(change: impl FnOnce(&mut History)) {
     assert_eq!(violated_rule(change), None);
 }
 
 #[track_caller]
-fn rejects(expected: &str, change: impl FnOnce(&mut History)) {
+fn assert_violation(expected: &str, change: impl FnOnce(&mut History)) {
     let rule = violated_rule(change);
     assert!(rule.is_some_and(|rule| rule.contains(expected)), "{rule:?}");
 }
@@ -220,9 +220,9 @@ fn members_must_apply_the_same_entry_at_each_index() {
         index,
         ..valid_history().applied.remove(0)
     };
-    accepts(|h| h.applied.push(reapplied(1)));
-    rejects("two entries", |h| h.applied.push(reapplied(2)));
-    rejects("skipped", |h| h.applied.push(reapplied(9)));
+    assert_accepted(|history| history.applied.push(reapplied(1)));
+    assert_violation("two entries", |history| history.applied.push(reapplied(2)));
+    assert_violation("skipped", |history| history.applied.push(reapplied(9)));
 }
 
 #[test]
@@ -232,83 +232,89 @@ fn a_term_has_one_leader() {
         member,
         term: 1,
     };
-    rejects("two leaders", |h| h.leaders.push(leadership(3, 1)));
-    accepts(|h| h.leaders.push(leadership(3, 0)));
-    accepts(|h| h.followers.push(leadership(2, 1)));
-    rejects("begins twice", |h| {
-        h.followers.push(leadership(2, 1));
-        h.leaders.push(leadership(3, 0));
+    assert_violation("two leaders", |history| {
+        history.leaders.push(leadership(3, 1))
+    });
+    assert_accepted(|history| history.leaders.push(leadership(3, 0)));
+    assert_accepted(|history| history.followers.push(leadership(2, 1)));
+    assert_violation("begins twice", |history| {
+        history.followers.push(leadership(2, 1));
+        history.leaders.push(leadership(3, 0));
     });
 }
 
 #[test]
 fn an_election_while_a_follower_is_firewalled_requires_a_leadership_transfer() {
     let election_with = |transfer: Option<(Duration, usize)>| {
-        move |h: &mut History| {
-            h.settings.members = 3;
-            h.add_fault(Fault::Reject(Connections::Both), &[2], 20, 30);
-            h.leaders.push(Leadership {
+        move |history: &mut History| {
+            history.settings.members = 3;
+            history.add_fault(Fault::Reject(Connections::Both), &[2], 20, 30);
+            history.leaders.push(Leadership {
                 at: secs(22),
                 member: 1,
                 term: 2,
             });
-            h.snapshot_transfers.extend(transfer);
+            history.snapshot_transfers.extend(transfer);
         }
     };
-    accepts(election_with(Some((secs(22), 0))));
-    for unrelated in [
+    assert_accepted(election_with(Some((secs(22), 0))));
+    for unrelated_transfer in [
         None,
         Some((secs(22), 1)),
         Some((secs(10), 0)),
         Some((secs(28), 0)),
     ] {
-        rejects("deposed", election_with(unrelated));
+        assert_violation("deposed", election_with(unrelated_transfer));
     }
 }
 
 #[test]
 fn a_write_must_be_applied_consistently_with_its_response() {
-    accepts(|h| h.record_rpc(4, put(4), Err(ServerError::Timeout)));
-    accepts(|h| h.record_rpc(5, put(5), Err(ServerError::Timeout)));
-    rejects("is lost", |h| h.acknowledge(5, put(5), 5));
-    rejects("write is wrong", |h| h.acknowledge(4, put(4), 5));
-    rejects("twice", |h| h.record_apply(20, Request::Put(put(3))));
-    rejects("refused", |h| {
-        h.record_rpc(4, put(4), Err(ServerError::TooManyRequests))
+    assert_accepted(|history| history.record_rpc(4, put(4), Err(ServerError::Timeout)));
+    assert_accepted(|history| history.record_rpc(5, put(5), Err(ServerError::Timeout)));
+    assert_violation("is lost", |history| history.acknowledge(5, put(5), 5));
+    assert_violation("write is wrong", |history| {
+        history.acknowledge(4, put(4), 5)
+    });
+    assert_violation("twice", |history| {
+        history.record_apply(20, Request::Put(put(3)))
+    });
+    assert_violation("refused", |history| {
+        history.record_rpc(4, put(4), Err(ServerError::TooManyRequests))
     });
     let compaction = request::compaction(3);
-    rejects("is lost", |h| {
-        h.record_rpc(9, compaction, Ok(Default::default()))
+    assert_violation("is lost", |history| {
+        history.record_rpc(9, compaction, Ok(Default::default()))
     });
 }
 
 #[test]
 fn a_read_must_match_the_model() {
-    accepts(|h| h.read(5, false, 4, kv(4)));
-    rejects("read is wrong", |h| h.read(5, false, 4, kv(3)));
-    rejects("read is wrong", |h| h.read(5, false, 5, kv(4)));
+    assert_accepted(|history| history.read(5, false, 4, kv(4)));
+    assert_violation("read is wrong", |history| history.read(5, false, 4, kv(3)));
+    assert_violation("read is wrong", |history| history.read(5, false, 5, kv(4)));
     let old_read = || RangeRequest {
         revision: 2,
         ..Default::default()
     };
-    rejects("read is wrong", |h| {
-        h.record_rpc(9, old_read(), Err(ApplyError::Compacted.into()))
+    assert_violation("read is wrong", |history| {
+        history.record_rpc(9, old_read(), Err(ApplyError::Compacted.into()))
     });
-    rejects("read is wrong", |h| {
-        h.record_rpc(9, old_read(), Err(ApplyError::FutureRevision.into()))
+    assert_violation("read is wrong", |history| {
+        history.record_rpc(9, old_read(), Err(ApplyError::FutureRevision.into()))
     });
-    accepts(|h| {
-        h.compact(3);
-        h.record_rpc(9, old_read(), Err(ApplyError::Compacted.into()));
+    assert_accepted(|history| {
+        history.compact(3);
+        history.record_rpc(9, old_read(), Err(ApplyError::Compacted.into()));
     });
 }
 
 #[test]
 fn only_serializable_reads_may_be_stale() {
-    accepts(|h| h.read(5, true, 2, kv(2)));
-    accepts(|h| h.read(3, false, 2, kv(2)));
-    rejects("real time", |h| h.read(5, false, 2, kv(2)));
-    rejects("real time", |h| h.acknowledge(5, put(2), 2));
+    assert_accepted(|history| history.read(5, true, 2, kv(2)));
+    assert_accepted(|history| history.read(3, false, 2, kv(2)));
+    assert_violation("real time", |history| history.read(5, false, 2, kv(2)));
+    assert_violation("real time", |history| history.acknowledge(5, put(2), 2));
 }
 
 #[test]
@@ -317,97 +323,107 @@ fn a_watcher_gets_each_event_once() {
         header: header(revision),
         ..Default::default()
     };
-    accepts(|h| h.watch(false, &[2, 3], progress(3)));
+    assert_accepted(|history| history.watch(false, &[2, 3], progress(3)));
     for revisions in [&[2, 4][..], &[3], &[2, 2], &[3, 2], &[2, 3, 4, 5]] {
-        rejects("an event is", |h| h.watch(false, revisions, progress(0)));
+        assert_violation("an event is", |history| {
+            history.watch(false, revisions, progress(0))
+        });
     }
-    rejects("an event is", |h| h.watch(true, &[2, 3], progress(3)));
-    rejects("runs ahead", |h| h.watch(false, &[2, 3], progress(4)));
-    let compacted = || WatchResponse {
+    assert_violation("an event is", |history| {
+        history.watch(true, &[2, 3], progress(3))
+    });
+    assert_violation("runs ahead", |history| {
+        history.watch(false, &[2, 3], progress(4))
+    });
+    let compacted_response = || WatchResponse {
         canceled: true,
         compact_revision: 4,
         ..Default::default()
     };
-    rejects("cancelled", |h| h.watch(false, &[2], compacted()));
-    accepts(|h| {
-        h.compact(4);
-        h.watch(false, &[2], compacted());
+    assert_violation("cancelled", |history| {
+        history.watch(false, &[2], compacted_response())
+    });
+    assert_accepted(|history| {
+        history.compact(4);
+        history.watch(false, &[2], compacted_response());
     });
 }
 
 #[test]
 fn a_lease_must_last_for_its_ttl_and_then_expire() {
-    accepts(|h| h.renew(7, 5));
-    accepts(|h| h.renew(13, 0));
-    rejects("before its time", |h| h.renew(8, 5));
-    accepts(|h| {
-        h.renew(8, 5);
-        h.record_rpc(
+    assert_accepted(|history| history.renew(7, 5));
+    assert_accepted(|history| history.renew(13, 0));
+    assert_violation("before its time", |history| history.renew(8, 5));
+    assert_accepted(|history| {
+        history.renew(8, 5);
+        history.record_rpc(
             9,
             LeaseRevokeRequest { id: LEASE },
             Err(ServerError::Timeout),
         );
     });
-    rejects("denies", |h| h.renew(8, 0));
-    rejects("not in the log", |h| h.renew(1, 5));
-    rejects("does not expire", |h| drop(h.applied.pop()));
-    accepts(|h| {
-        h.applied.pop();
-        h.add_fault(Fault::Kill, &[0], 9, 50);
+    assert_violation("denies", |history| history.renew(8, 0));
+    assert_violation("not in the log", |history| history.renew(1, 5));
+    assert_violation("does not expire", |history| drop(history.applied.pop()));
+    assert_accepted(|history| {
+        history.applied.pop();
+        history.add_fault(Fault::Kill, &[0], 9, 50);
     });
-    let loses_elections = |h: &mut History| {
-        h.applied.pop();
-        h.election_events.extend((9..=50).map(|at| (secs(at), 0)));
+    let loses_elections = |history: &mut History| {
+        history.applied.pop();
+        history
+            .election_events
+            .extend((9..=50).map(|at| (secs(at), 0)));
     };
-    rejects("does not expire", loses_elections);
-    accepts(|h| {
-        h.settings.flags.push("--pre-vote=false".into());
-        loses_elections(h);
+    assert_violation("does not expire", loses_elections);
+    assert_accepted(|history| {
+        history.settings.flags.push("--pre-vote=false".into());
+        loses_elections(history);
     });
 }
 
 #[test]
 fn a_lock_has_one_holder() {
     let second_holder_from = |time| {
-        move |h: &mut History| {
-            h.hold_lock(LEASE, 6, 20);
-            h.hold_lock(8, time, 30);
+        move |history: &mut History| {
+            history.hold_lock(LEASE, 6, 20);
+            history.hold_lock(8, time, 30);
         }
     };
-    accepts(second_holder_from(13));
-    rejects("two holders", second_holder_from(11));
+    assert_accepted(second_holder_from(13));
+    assert_violation("two holders", second_holder_from(11));
 }
 
 #[test]
 fn kv_hashes_must_match_a_store_replayed_from_the_log() {
     let store = hashes::replay(&Vec::from_iter(&valid_history().applied)).unwrap();
     let expected = store.reader().hash_kv(4).unwrap().0.hash;
-    accepts(|h| h.record_hash(expected));
-    rejects("from its log", |h| h.record_hash(!expected));
-    rejects("two members", |h| {
-        h.record_hash(expected);
-        h.record_hash(!expected);
+    assert_accepted(|history| history.record_hash(expected));
+    assert_violation("from its log", |history| history.record_hash(!expected));
+    assert_violation("two members", |history| {
+        history.record_hash(expected);
+        history.record_hash(!expected);
     });
 }
 
 #[test]
 fn members_must_stay_alive_and_within_the_memory_bound() {
-    accepts(|h| h.add_survivor(Ok(()), 1 << 20));
-    rejects("does not serve", |h| {
-        h.add_survivor(Err(ServerError::Timeout), 0)
+    assert_accepted(|history| history.add_survivor(Ok(()), 1 << 20));
+    assert_violation("does not serve", |history| {
+        history.add_survivor(Err(ServerError::Timeout), 0)
     });
-    rejects("panics", |h| {
-        h.violations.push((secs(1), "panics", String::new()))
+    assert_violation("panics", |history| {
+        history.violations.push((secs(1), "panics", String::new()))
     });
-    rejects("memory", |h| h.add_survivor(Ok(()), 20 << 20));
-    accepts(|h| {
-        h.record_apply(
+    assert_violation("memory", |history| history.add_survivor(Ok(()), 20 << 20));
+    assert_accepted(|history| {
+        history.record_apply(
             20,
             Request::Put(PutRequest {
                 value: Bytes::from(vec![0; 4 << 20]),
                 ..put(5)
             }),
         );
-        h.add_survivor(Ok(()), 20 << 20);
+        history.add_survivor(Ok(()), 20 << 20);
     });
 }

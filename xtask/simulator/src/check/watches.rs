@@ -54,8 +54,8 @@ fn check_connection(
     let mut remaining = expected_events(request, model).peekable();
     let mut reached_revision = request.start_revision - 1;
     for (at, response) in responses {
-        let compacted = model.compact_revision_at(*at);
-        let fail = |rule, sent: String, next: Option<&Event>| {
+        let compact_revision = model.compact_revision_at(*at);
+        let fail = |rule, sent_summary: String, next: Option<&Event>| {
             let time = Time(*at);
             let request = summarize(request);
             let next = summarize(&next);
@@ -63,7 +63,7 @@ fn check_connection(
                 rule,
                 *at,
                 format!(
-                    "for {request}\n{time}  n{member} sends {sent}\nthe next event in the log is {next}"
+                    "for {request}\n{time}  n{member} sends {sent_summary}\nthe next event in the log is {next}"
                 ),
             )
         };
@@ -71,7 +71,9 @@ fn check_connection(
             let next = remaining.next();
             let mut expected = next.cloned().unwrap_or_default();
             // A compaction may have removed the previous value.
-            if !request.prev_kv || (event.prev_kv.is_none() && event_revision(event) <= compacted) {
+            if !request.prev_kv
+                || (event.prev_kv.is_none() && event_revision(event) <= compact_revision)
+            {
                 expected.prev_kv = None;
             }
             if *event != expected {
@@ -84,7 +86,7 @@ fn check_connection(
         }
         let next = remaining.peek().copied();
         if response.canceled {
-            if !(reached_revision + 2..=compacted).contains(&response.compact_revision) {
+            if !(reached_revision + 2..=compact_revision).contains(&response.compact_revision) {
                 return fail(
                     "watch: it is cancelled without a reason",
                     summarize(response),

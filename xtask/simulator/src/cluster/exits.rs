@@ -29,7 +29,7 @@ impl Machine {
     fn is_exit_explained(&self, exit: &Exit, drive: &Drive) -> bool {
         match exit {
             Exit::Stopped => true,
-            // The claim is checked against the history after the run.
+            // This reason is verified against the history after the run.
             _ if found_no_copy(exit) => true,
             Exit::StopTimedOut => self.was_slow,
             Exit::Removed => self.is_leaving,

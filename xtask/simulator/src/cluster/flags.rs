@@ -49,11 +49,11 @@ pub(super) fn server_flags(
         flags.push(format!("--initial-cluster={name}={}", url(machine_id)));
         flags.push("--initial-cluster-token=stranger".into());
     } else {
-        let initial = (machine.initial_members.iter())
+        let entries = (machine.initial_members.iter())
             .map(|(machine_id, url)| format!("n{machine_id}={url}"));
         flags.push(format!(
             "--initial-cluster={}",
-            Vec::from_iter(initial).join(",")
+            Vec::from_iter(entries).join(",")
         ));
         if machine_id >= settings.members {
             flags.push("--initial-cluster-state=existing".into());
@@ -63,16 +63,16 @@ pub(super) fn server_flags(
             }
         }
     }
-    with_common(settings, flags)
+    with_common_flags(settings, flags)
 }
 
 pub(super) fn with_members_file(settings: &Settings, name: &str, machine_id: usize) -> Vec<String> {
     let mut flags = member::flags(name, machine_id);
     flags.push(format!("--members-file={MEMBERS_FILE}"));
-    with_common(settings, flags)
+    with_common_flags(settings, flags)
 }
 
-fn with_common(settings: &Settings, mut flags: Vec<String>) -> Vec<String> {
+fn with_common_flags(settings: &Settings, mut flags: Vec<String>) -> Vec<String> {
     flags.extend(wal_dir_flag(settings));
     if settings.backup {
         flags.push(format!("--backup-url=file://{BUCKET_MOUNT}"));

@@ -7,7 +7,7 @@ use raft_node::disk::Disk;
 use super::{Cluster, Machine, flags};
 use crate::{
     disk::{Disks, Drive},
-    history::ListEvent,
+    history::MembersFileEvent,
     member::Member,
     network::{second_url, url},
     plan::{Listing, MEMBERS_MAX, ROOT_PASSWORD_FILE, Volume, machines_in},
@@ -24,8 +24,12 @@ impl Cluster {
         if let Some(machine) = state.machines.get_mut(&machine_id).filter(is_older) {
             machine.members_file = Some((version, listing));
             machine.mount_files();
-            let event = (system::now(), machine_id, ListEvent::File(version, listing));
-            self.journal.lock().history.list_events.push(event);
+            let event = (
+                system::now(),
+                machine_id,
+                MembersFileEvent::File(version, listing),
+            );
+            self.journal.lock().history.members_file_events.push(event);
             (self.journal).record_event(format!("n{machine_id} has version {version} of the file"));
         }
     }
@@ -41,15 +45,15 @@ impl Cluster {
     /// uses.
     pub fn start_clones(&self, volumes: Vec<(usize, Disks)>) -> Vec<(usize, Member)> {
         // Skips the address that `Listing::Strangers` names.
-        let clone_id = |original: usize| MEMBERS_MAX + 1 + original;
+        let clone_id = |original_id: usize| MEMBERS_MAX + 1 + original_id;
         // A copy in another Kubernetes namespace keeps its names.
         let prefix = if rand::random() { "n" } else { "staging" };
         let entry =
             |volume: &(usize, Disks)| format!("{prefix}{}={}\n", volume.0, url(clone_id(volume.0)));
         let list: String = volumes.iter().map(entry).collect();
-        let start = |(original, disks): (usize, Disks)| {
-            let name = format!("{prefix}{original}");
-            let machine_id = clone_id(original);
+        let start = |(original_id, disks): (usize, Disks)| {
+            let name = format!("{prefix}{original_id}");
+            let machine_id = clone_id(original_id);
             write_file(&disks, flags::MEMBERS_FILE, &list);
             let mut flags = flags::with_members_file(&self.settings, &name, machine_id);
             flags.push("--initial-cluster-state=existing".into());
@@ -77,23 +81,27 @@ impl Machine {
         let Some((_, listing)) = self.members_file else {
             return;
         };
-        let entries = |set, url: fn(usize) -> String| -> String {
+        let entries = |machine_set, url: fn(usize) -> String| -> String {
             let entry = |machine_id| format!("n{machine_id}={}\n", url(machine_id));
-            machines_in(set).map(entry).collect()
+            machines_in(machine_set).map(entry).collect()
         };
         let disk = &self.disks[Volume::Data as usize];
         let write = |path: &str, text: &str| write_file(&self.disks, path, text);
         write(ROOT_PASSWORD_FILE, "root\n");
         match listing {
-            Listing::Members(set) => write(flags::MEMBERS_FILE, &entries(set, url)),
+            Listing::Members(machine_set) => write(flags::MEMBERS_FILE, &entries(machine_set, url)),
             // The file may be missing already.
             Listing::Missing => drop(disk.remove(Path::new(flags::MEMBERS_FILE))),
             Listing::Empty => write(flags::MEMBERS_FILE, ""),
-            Listing::Truncated(set) => write(flags::MEMBERS_FILE, &(entries(set, url) + "n9=htt")),
+            Listing::Truncated(machine_set) => {
+                write(flags::MEMBERS_FILE, &(entries(machine_set, url) + "n9=htt"))
+            }
             Listing::Strangers => {
                 write(flags::MEMBERS_FILE, &format!("other={}", url(MEMBERS_MAX)))
             }
-            Listing::OtherUrls(set) => write(flags::MEMBERS_FILE, &entries(set, second_url)),
+            Listing::OtherUrls(machine_set) => {
+                write(flags::MEMBERS_FILE, &entries(machine_set, second_url))
+            }
         }
     }
 }

@@ -8,7 +8,7 @@ use super::{Cluster, DataLoss, Machine, exits, flags};
 use crate::{
     channel::Receiver,
     disk::Drive,
-    history::{InjectedFault, ListEvent, Observation},
+    history::{InjectedFault, MembersFileEvent, Observation},
     member::{Exit, Member, Setup},
     plan::Fault,
     scheduler::Clock,
@@ -45,12 +45,12 @@ impl Cluster {
         let drive = Arc::new(drive);
         let network = self.network.clone();
         if self.settings.replica {
-            let initial = machine.initial_members.clone();
+            let initial_members = machine.initial_members.clone();
             let settings = self.settings.clone();
             Member::start_replica(
                 Setup {
-                    number: machine_id,
-                    initial_members: initial,
+                    machine_id,
+                    initial_members,
                     is_survivor: machine.is_survivor,
                     settings,
                     network,
@@ -109,8 +109,8 @@ impl Cluster {
                 .lock()
                 .record_observation(machine_id, observation);
         } else if exits::found_no_copy(&exit) {
-            let event = (system::now(), machine_id, ListEvent::FindsNoCopy);
-            self.journal.lock().history.list_events.push(event);
+            let event = (system::now(), machine_id, MembersFileEvent::FindsNoCopy);
+            self.journal.lock().history.members_file_events.push(event);
         }
         let check_exit = |machine: &mut Machine| match self.settings.mistakes {
             true => None,

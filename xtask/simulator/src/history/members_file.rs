@@ -11,7 +11,7 @@ use crate::plan::Listing;
 
 /// Something that happened on a machine.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum ListEvent {
+pub enum MembersFileEvent {
     /// The machine has received this version of the file.
     File(usize, Listing),
     /// Its data directory was wiped or corrupted.
@@ -27,19 +27,19 @@ pub enum ListEvent {
     FindsNoCopy,
 }
 
-impl ListEvent {
+impl MembersFileEvent {
     /// Recognizes an event in a line of a member's log.
-    pub fn parse(text: &str) -> Option<ListEvent> {
+    pub fn parse(text: &str) -> Option<MembersFileEvent> {
         let id = || u64::from_str_radix(text.split_once(" id=")?.1.split(' ').next()?, 16).ok();
         if text.starts_with("published local member") {
-            return Some(ListEvent::Publishes);
+            return Some(MembersFileEvent::Publishes);
         } else if text.starts_with("healing: moved the old files aside") {
-            return Some(ListEvent::SetsAside);
+            return Some(MembersFileEvent::SetsAside);
         }
         match text.strip_prefix("members file: ")?.split(' ').next()? {
-            "all" => Some(ListEvent::Bootstraps),
-            "joining" => id().map(ListEvent::Joins),
-            "adding" | "promoting" | "removing" => id().map(ListEvent::Decides),
+            "all" => Some(MembersFileEvent::Bootstraps),
+            "joining" => id().map(MembersFileEvent::Joins),
+            "adding" | "promoting" | "removing" => id().map(MembersFileEvent::Decides),
             _ => None,
         }
     }
@@ -118,8 +118,12 @@ impl History {
     }
 
     /// Returns the times at which a machine had this event.
-    pub fn event_times(&self, machine: usize, event: ListEvent) -> impl Iterator<Item = Duration> {
-        let events = self.list_events.iter();
+    pub fn event_times(
+        &self,
+        machine: usize,
+        event: MembersFileEvent,
+    ) -> impl Iterator<Item = Duration> {
+        let events = self.members_file_events.iter();
         events.filter_map(move |record| {
             ((record.1, record.2) == (machine, event)).then_some(record.0)
         })
@@ -127,22 +131,22 @@ impl History {
 
     /// Whether the member's machine lost its data between the member's first start and `at`.
     pub fn has_lost_data(&self, member: &LoggedMember, at: Duration) -> bool {
-        let mut losses = self.event_times(member.machine, ListEvent::LosesData);
-        let starts = self.event_times(member.machine, ListEvent::Joins(member.id));
-        let started = starts.max().unwrap_or(member.added_at);
-        losses.any(|loss| (started..=at).contains(&loss))
+        let mut losses = self.event_times(member.machine, MembersFileEvent::LosesData);
+        let starts = self.event_times(member.machine, MembersFileEvent::Joins(member.id));
+        let started_at = starts.max().unwrap_or(member.added_at);
+        losses.any(|loss| (started_at..=at).contains(&loss))
     }
 
     pub fn has_published(&self, member: &LoggedMember, at: Duration) -> bool {
-        let mut times = self.event_times(member.machine, ListEvent::Publishes);
+        let mut times = self.event_times(member.machine, MembersFileEvent::Publishes);
         times.any(|time| (member.added_at..=at).contains(&time))
     }
 
     /// Whether two bootstraps have each produced a log. That is allowed if all members in some list were empty, but the
     /// applied entries then mix both clusters.
     pub fn has_second_cluster(&self) -> bool {
-        let bootstraps =
-            (self.list_events.iter()).filter(|record| record.2 == ListEvent::Bootstraps);
+        let bootstraps = (self.members_file_events.iter())
+            .filter(|record| record.2 == MembersFileEvent::Bootstraps);
         let mut first_entries = self.applied.iter().filter(|applied| applied.index == 1);
         bootstraps.count() > 1
             && (first_entries.next())

@@ -29,7 +29,7 @@ const DIR: &str = "/data/member";
 
 /// The startup configuration of a replica.
 pub struct Setup {
-    pub number: usize,
+    pub machine_id: usize,
     /// The members with which it bootstraps the cluster, or which it joins.
     pub initial_members: Vec<(usize, String)>,
     /// Whether it bootstraps a new cluster from its existing directory.
@@ -39,8 +39,8 @@ pub struct Setup {
 }
 
 /// The id of the replica on a machine.
-pub fn replica_id(number: usize) -> u64 {
-    number as u64 + 1
+pub fn replica_id(machine_id: usize) -> u64 {
+    machine_id as u64 + 1
 }
 
 /// A ledger of either kind.
@@ -74,8 +74,8 @@ pub(super) async fn run(setup: Setup, is_ready: Arc<AtomicBool>, jobs: Receiver<
 
 async fn start<S: AnyLedger>(setup: Setup, state: S) -> Result<Replica<S>, StartError> {
     let Setup {
-        number,
-        initial_members: initial,
+        machine_id,
+        initial_members: members,
         is_survivor,
         settings,
         network,
@@ -86,12 +86,12 @@ async fn start<S: AnyLedger>(setup: Setup, state: S) -> Result<Replica<S>, Start
             .and_then(|value| value.parse().ok())
             .unwrap_or(default)
     };
-    let port = network.join(number);
+    let port = network.join(machine_id);
     let builder = Replica::builder(
-        replica_id(number),
+        replica_id(machine_id),
         if is_survivor { "/data/recovered" } else { DIR },
     )
-    .listen(url(number))
+    .listen(url(machine_id))
     .network(
         port.connector,
         Connections(port.accepted.expect("the network accepts for its members")),
@@ -103,13 +103,14 @@ async fn start<S: AnyLedger>(setup: Setup, state: S) -> Result<Replica<S>, Start
         0 => builder,
         commands => builder.catch_up_commands(commands),
     };
-    let initial_members = initial.into_iter();
-    let builder = match number < settings.members {
+    let initial_members = members.into_iter();
+    let builder = match machine_id < settings.members {
         _ if is_survivor => builder
-            .bootstrap([(replica_id(number), url(number))])
+            .bootstrap([(replica_id(machine_id), url(machine_id))])
             .cluster_name("recovered")
             .recover_from(DIR),
-        true => builder.bootstrap(initial_members.map(|(number, url)| (replica_id(number), url))),
+        true => builder
+            .bootstrap(initial_members.map(|(machine_id, url)| (replica_id(machine_id), url))),
         false => initial_members.fold(builder, |builder, (_, url)| builder.join(url)),
     };
     builder.start(state).await

@@ -36,7 +36,7 @@ impl Auth {
     }
 
     /// Applies an auth request, and ignores all other requests.
-    pub fn apply(&mut self, at: Duration, request: Request, header: &RequestHeader) {
+    pub fn apply(&mut self, time: Duration, request: Request, header: &RequestHeader) {
         if !self.is_root(header) {
             return;
         }
@@ -63,6 +63,6 @@ impl Auth {
             _ => return,
         };
         self.change_count += 1;
-        self.roles.entry(name).or_default().set(at, state);
+        self.roles.entry(name).or_default().set(time, state);
     }
 }

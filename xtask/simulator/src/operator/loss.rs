@@ -26,17 +26,22 @@ use crate::{
 
 /// Time from the loss of a member's files until the operator replaces it. The member restarts several times in between.
 const REPLACEMENT_DELAY: Duration = Duration::from_secs(8);
-const DATABASE: &str = "/data/member/snap/db";
+const DATABASE_PATH: &str = "/data/member/snap/db";
 const PAGE_BYTES: usize = 4096;
 
 impl Operator {
     /// Clusters of fewer than three members cannot survive a data loss, so it is skipped for them.
-    pub(super) async fn lose_data(&self, client: &mut Client, strike: &Strike, duration: Duration) {
+    pub(super) async fn lose_data(
+        &self,
+        client: &mut Client,
+        planned_fault: &Strike,
+        duration: Duration,
+    ) {
         let cluster = &self.cluster;
         if !cluster.settings.heals {
             let _exclusive_guard = self.fault_lock.write().await;
             if let Some(injected) = self
-                .inject_undetectable_loss(client, strike, duration)
+                .inject_undetectable_loss(client, planned_fault, duration)
                 .await
             {
                 let replacement = InjectedFault::new(Fault::Replace, injected.members);
@@ -46,10 +51,13 @@ impl Operator {
         }
         let _membership_guard = self.next_machine.lock().await;
         self.wait_for_full_membership(client).await;
-        let injected = if strike.fault.may_be_undetectable(cluster.settings.log_disk) {
+        let injected = if planned_fault
+            .fault
+            .may_be_undetectable(cluster.settings.log_disk)
+        {
             let _exclusive_guard = self.fault_lock.write().await;
             let injected = self
-                .inject_undetectable_loss(client, strike, duration)
+                .inject_undetectable_loss(client, planned_fault, duration)
                 .await;
             // Apply the remedy that the member suggested.
             if let Some(injected) = injected
@@ -62,7 +70,7 @@ impl Operator {
             }
             injected
         } else if cluster.machine_ids().len() >= 3 {
-            let injected = self.choose_targets(strike, None);
+            let injected = self.choose_targets(planned_fault, None);
             self.restart_with_disks(&injected, async { self.corrupt_disks(&injected) })
                 .await;
             Some(injected)
@@ -83,7 +91,7 @@ impl Operator {
     async fn inject_undetectable_loss(
         &self,
         client: &mut Client,
-        strike: &Strike,
+        planned_fault: &Strike,
         duration: Duration,
     ) -> Option<InjectedFault> {
         let cluster = &self.cluster;
@@ -92,14 +100,14 @@ impl Operator {
         if cluster.machine_ids().len() < 3 {
             return None;
         }
-        let injected = self.choose_targets(strike, None);
+        let injected = self.choose_targets(planned_fault, None);
         let member = injected.members[0];
         let mut copy = None;
         if injected.fault == Fault::Rollback {
             let kill = InjectedFault::new(Fault::Kill, injected.members.clone());
             self.log_fault(&kill, ", and its files are copied");
-            let copying = cluster.inject_fault(&kill, async { cluster.copy_disks(member) });
-            copy = Some(self.record_fault(&kill, copying).await);
+            let copy_disks = cluster.inject_fault(&kill, async { cluster.copy_disks(member) });
+            copy = Some(self.record_fault(&kill, copy_disks).await);
             sleep(duration).await;
         }
         let disks = async {
@@ -129,8 +137,8 @@ impl Operator {
             || injected
                 .fault
                 .may_be_undetectable(cluster.settings.log_disk);
-        let swapping = async { cluster.swap_disks(member, disks.await, may_exit) };
-        self.record_fault(&kill, cluster.inject_fault(&kill, swapping))
+        let swap_disks = async { cluster.swap_disks(member, disks.await, may_exit) };
+        self.record_fault(&kill, cluster.inject_fault(&kill, swap_disks))
             .await;
         self.log_fault(injected, "");
     }
@@ -171,10 +179,10 @@ impl Operator {
     /// Waits until all members list the same voters, one per machine, and know that those voters have started.
     async fn wait_for_full_membership(&self, client: &mut Client) {
         loop {
-            let numbers = self.cluster.machine_ids();
+            let machines = self.cluster.machine_ids();
             let mut lists = Vec::new();
-            for number in &numbers {
-                client.member = *number;
+            for machine in &machines {
+                client.member = *machine;
                 let response = client.call(MemberListRequest::default()).await;
                 lists.push(
                     response
@@ -185,7 +193,7 @@ impl Operator {
             let first = &lists[0];
             let voters = (first.iter())
                 .filter(|member| !member.is_learner && !member.client_urls.is_empty());
-            if voters.count() == numbers.len() && lists.iter().all(|list| list == first) {
+            if voters.count() == machines.len() && lists.iter().all(|list| list == first) {
                 return;
             }
             sleep(RETRY_DELAY).await;
@@ -213,7 +221,7 @@ pub(super) async fn wait_for_catch_up(client: &mut Client, member: usize) {
 
 pub(super) fn corrupt_files(disks: &Disks, part: Part, has_log_disk: bool) -> io::Result<()> {
     let data = &disks[Volume::Data as usize];
-    let database = Path::new(DATABASE);
+    let database = Path::new(DATABASE_PATH);
     let (log, dir) = match has_log_disk {
         true => (
             &disks[Volume::Log as usize],
@@ -229,7 +237,7 @@ pub(super) fn corrupt_files(disks: &Disks, part: Part, has_log_disk: bool) -> io
             let zeroed_page = rand::random_range(0..bytes.len().div_ceil(PAGE_BYTES).max(1));
             let pages = bytes.chunks_mut(PAGE_BYTES).enumerate();
             let pages =
-                pages.filter(|(number, _)| part == Part::AllPages || *number == zeroed_page);
+                pages.filter(|(page_id, _)| part == Part::AllPages || *page_id == zeroed_page);
             pages.for_each(|(_, page)| page.fill(0));
             data.set_content(database, &bytes)
         }
@@ -242,10 +250,10 @@ pub(super) fn corrupt_files(disks: &Disks, part: Part, has_log_disk: bool) -> io
             log.sync_dir(&dir)
         }
         Part::EndOfLog => {
-            let last = dir.join(segments.last().ok_or(io::ErrorKind::NotFound)?);
-            let bytes = log.content(&last)?;
+            let last_segment = dir.join(segments.last().ok_or(io::ErrorKind::NotFound)?);
+            let bytes = log.content(&last_segment)?;
             let used_len = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
-            log.set_content(&last, &bytes[..rand::random_range(0..=used_len)])
+            log.set_content(&last_segment, &bytes[..rand::random_range(0..=used_len)])
         }
     }
 }

@@ -7,7 +7,7 @@ use tokio::time::sleep;
 
 use super::{Operator, RETRY_DELAY};
 use crate::{
-    history::{History, ListEvent, LoggedMember},
+    history::{History, LoggedMember, MembersFileEvent},
     plan::{Fault, Listing, Strike, machine_set, machines_in},
     system,
 };
@@ -27,7 +27,7 @@ impl Operator {
         let cluster = &self.cluster;
         let listing = match listing {
             Listing::Members(set) => Listing::Members(self.ensure_voter_listed(set)),
-            unusable => unusable,
+            unusable_listing => unusable_listing,
         };
         let version = {
             let mut versions = self.listing_versions.lock();
@@ -37,12 +37,12 @@ impl Operator {
         cluster.journal.lock().count("edits of the members file");
         let text = match listing {
             Listing::Members(set) => format!("{:?}", machines_in(set).collect::<Vec<_>>()),
-            unusable => format!("{unusable:?}"),
+            unusable_listing => format!("{unusable_listing:?}"),
         };
         (cluster.journal).record_event(format!("version {version} of the file is {text}"));
-        let deliver = |number| async move {
+        let deliver = |machine| async move {
             sleep(delay_max.mul_f64(rand::random::<f64>().powi(2))).await;
-            cluster.deliver_members_file(number, version, listing);
+            cluster.deliver_members_file(machine, version, listing);
         };
         join_all(cluster.machine_ids().into_iter().map(deliver)).await;
     }
@@ -60,21 +60,22 @@ impl Operator {
         }
     }
 
-    /// Destroys a machine's data as soon as the cluster can survive that. A strike on several machines does not wait.
-    pub(super) async fn lose_data_with_members_file(&self, strike: &Strike) {
+    /// Destroys a machine's data as soon as the cluster can survive that. A fault that targets several machines does
+    /// not wait.
+    pub(super) async fn lose_data_with_members_file(&self, planned_fault: &Strike) {
         let journal = &self.cluster.journal;
-        let cue_member = self.wait_for_cue(strike).await;
+        let cue_member = self.wait_for_cue(planned_fault).await;
         let deadline = system::now() + LOSS_WAIT_TIMEOUT;
-        for first in strike.first..strike.first + strike.members {
+        for first in planned_fault.first..planned_fault.first + planned_fault.members {
             let mut injected = self.choose_targets(
                 &Strike {
                     first,
-                    ..strike.clone()
+                    ..planned_fault.clone()
                 },
                 cue_member,
             );
-            let number = injected.members[0];
-            while strike.members == 1 && !survives_loss(&journal.lock().history, number) {
+            let machine = injected.members[0];
+            while planned_fault.members == 1 && !survives_loss(&journal.lock().history, machine) {
                 if system::now() > deadline {
                     return;
                 }
@@ -84,17 +85,17 @@ impl Operator {
                 let history = &mut journal.lock().history;
                 let now = system::now();
                 let has_files = |voter: &LoggedMember| {
-                    voter.machine == number && history.has_published(voter, now)
+                    voter.machine == machine && history.has_published(voter, now)
                 };
                 if !intact_voters(history).0.iter().any(has_files) {
                     injected.fault = Fault::Wipe;
                 }
-                if !survives_loss(history, number) {
+                if !survives_loss(history, machine) {
                     history.may_lose_quorum = true;
                 }
                 history
-                    .list_events
-                    .push((now, number, ListEvent::LosesData));
+                    .members_file_events
+                    .push((now, machine, MembersFileEvent::LosesData));
             }
             self.restart_with_disks(&injected, async { self.corrupt_disks(&injected) })
                 .await;
@@ -123,11 +124,11 @@ impl Operator {
             let listed = machines_in(set).collect::<Vec<_>>();
             let members = history.membership_at(now);
             let intact = intact_voters(history).0;
-            let is_done = |voter: &&LoggedMember| {
+            let is_listed_and_published = |voter: &&LoggedMember| {
                 listed.contains(&voter.machine) && history.has_published(voter, now)
             };
             if members.len() != listed.len()
-                || intact.iter().filter(is_done).count() != listed.len()
+                || intact.iter().filter(is_listed_and_published).count() != listed.len()
             {
                 matches_since = now;
             }
@@ -181,7 +182,7 @@ fn intact_voters(history: &History) -> (Vec<LoggedMember>, usize) {
 }
 
 /// Whether the other voters are a majority that has its data and knows the current membership.
-fn survives_loss(history: &History, number: usize) -> bool {
+fn survives_loss(history: &History, machine: usize) -> bool {
     let (intact, count) = intact_voters(history);
     let membership_index = history.membership_index();
     let is_current = |voter: &&LoggedMember| {
@@ -189,7 +190,7 @@ fn survives_loss(history: &History, number: usize) -> bool {
             .applied
             .iter()
             .rfind(|applied| applied.member == voter.machine);
-        voter.machine != number
+        voter.machine != machine
             && history.has_published(voter, Duration::MAX)
             && last.is_some_and(|last| last.index >= membership_index)
     };
@@ -199,13 +200,14 @@ fn survives_loss(history: &History, number: usize) -> bool {
 /// Whether a voter lost its data just as a change made it indispensable, which no leader can foresee.
 fn has_lost_quorum_in_a_race(history: &History) -> bool {
     history.membership_changes().iter().any(|change| {
-        let decisions = history.list_events.iter();
-        let mut decisions = decisions.filter(|event| event.2 == ListEvent::Decides(change.id));
+        let decisions = history.members_file_events.iter();
+        let mut decisions =
+            decisions.filter(|event| event.2 == MembersFileEvent::Decides(change.id));
         let decision = decisions.rfind(|event| event.0 <= change.applied.at);
-        let is_fatal = |at| {
+        let is_fatal = |time| {
             let voters = || change.after.values().filter(|member| !member.is_learner);
             2 * voters()
-                .filter(|voter| history.has_lost_data(voter, at))
+                .filter(|voter| history.has_lost_data(voter, time))
                 .count()
                 >= voters().count()
         };

@@ -26,13 +26,13 @@ impl Operator {
     pub(super) async fn make_mistake(
         &self,
         client: &mut Client,
-        strike: &Strike,
+        planned_fault: &Strike,
         duration: Duration,
     ) {
         // Wait until the cluster has reached its full size.
         drop(self.next_machine.lock().await);
-        let cue_member = self.wait_for_cue(strike).await;
-        let injected = self.choose_targets(strike, cue_member);
+        let cue_member = self.wait_for_cue(planned_fault).await;
+        let injected = self.choose_targets(planned_fault, cue_member);
         let backup = match injected.fault {
             Fault::Rollout => return self.roll_out(client, &injected).await,
             Fault::Restore => match save_backup(client).await {
@@ -43,14 +43,14 @@ impl Operator {
         };
         self.log_fault(&injected, "");
         let per_machine = (injected.members.iter())
-            .map(|number| self.make_mistake_on_machine(*number, &injected, duration, &backup));
+            .map(|machine| self.make_mistake_on_machine(*machine, &injected, duration, &backup));
         self.record_fault(&injected, futures_util::future::join_all(per_machine))
             .await;
     }
 
     async fn make_mistake_on_machine(
         &self,
-        number: usize,
+        machine: usize,
         injected: &InjectedFault,
         duration: Duration,
         backup: &[u8],
@@ -64,7 +64,7 @@ impl Operator {
         match injected.fault {
             Fault::Damage(part) => {
                 self.swap_disks(
-                    number,
+                    machine,
                     files_replaced(part == Part::EndOfLog),
                     |(disks, _)| {
                         // An earlier mistake may have removed the file.
@@ -75,9 +75,10 @@ impl Operator {
                 .await;
             }
             Fault::Rollback => {
-                let old = self.swap_disks(number, None, |current| current).await;
+                let old_files = self.swap_disks(machine, None, |current| current).await;
                 sleep(duration).await;
-                self.swap_disks(number, files_replaced(true), |_| old).await;
+                self.swap_disks(machine, files_replaced(true), |_| old_files)
+                    .await;
             }
             Fault::LateVolume => {
                 // With two disks, possibly only one of them is late.
@@ -91,43 +92,44 @@ impl Operator {
                         }
                         None => (late_disks, is_corrupt),
                     };
-                let old = self
-                    .swap_disks(number, files_replaced(false), |current| {
+                let old_files = self
+                    .swap_disks(machine, files_replaced(false), |current| {
                         merge_disks(empty(), current)
                     })
                     .await;
                 sleep(duration).await;
-                let _machine_guard = self.machine_locks[number].lock().await;
-                if injected.disk.is_none() && rand::random() && cluster.mount(number, &old.0) {
-                    self.record_disk_swap(number, old.1, Some(files_replaced(false)));
+                let _machine_guard = self.machine_locks[machine].lock().await;
+                if injected.disk.is_none() && rand::random() && cluster.mount(machine, &old_files.0)
+                {
+                    self.record_disk_swap(machine, old_files.1, Some(files_replaced(false)));
                 } else {
-                    self.swap_disks_locked(number, Some(files_replaced(false)), |current| {
-                        merge_disks(old, current)
+                    self.swap_disks_locked(machine, Some(files_replaced(false)), |current| {
+                        merge_disks(old_files, current)
                     })
                     .await;
                 }
             }
             Fault::Restore => {
                 sleep(duration).await;
-                match restore(backup, &cluster.restore_flags(number)).await {
+                match restore(backup, &cluster.restore_flags(machine)).await {
                     Ok(disks) => drop(
-                        self.swap_disks(number, files_replaced(true), |_| (disks, false))
+                        self.swap_disks(machine, files_replaced(true), |_| (disks, false))
                             .await,
                     ),
                     Err(error) => cluster.journal.record_event(error),
                 }
             }
             Fault::Stranger => {
-                let _machine_guard = self.machine_locks[number].lock().await;
+                let _machine_guard = self.machine_locks[machine].lock().await;
                 let original = self
-                    .swap_disks_locked(number, Some(Observation::Stranger(true)), |_| empty())
+                    .swap_disks_locked(machine, Some(Observation::Stranger(true)), |_| empty())
                     .await;
                 sleep(duration).await;
-                self.swap_disks_locked(number, Some(Observation::Stranger(false)), |_| original)
+                self.swap_disks_locked(machine, Some(Observation::Stranger(false)), |_| original)
                     .await;
             }
             _ => drop(
-                self.swap_disks(number, files_replaced(false), |_| empty())
+                self.swap_disks(machine, files_replaced(false), |_| empty())
                     .await,
             ),
         }
@@ -136,81 +138,81 @@ impl Operator {
     /// Waits until no unrelated server occupies the machine's address, and then swaps its disks.
     async fn swap_disks(
         &self,
-        number: usize,
+        machine: usize,
         observation: impl Into<Option<Observation>>,
         replace: impl FnOnce(Files) -> Files,
     ) -> Files {
-        let _machine_guard = self.machine_locks[number].lock().await;
-        self.swap_disks_locked(number, observation.into(), replace)
+        let _machine_guard = self.machine_locks[machine].lock().await;
+        self.swap_disks_locked(machine, observation.into(), replace)
             .await
     }
 
     /// Kills the member, and restarts it on different disks. Returns a copy of its previous disks.
     async fn swap_disks_locked(
         &self,
-        number: usize,
+        machine: usize,
         observation: Option<Observation>,
         replace: impl FnOnce(Files) -> Files,
     ) -> Files {
         let cluster = &self.cluster;
-        let swapping = async {
-            let old = cluster.copy_disks(number);
-            let current = cluster.copy_disks(number);
-            let was_corrupt = cluster.journal.lock().corrupt_members.contains(&number);
+        let swap_disks = async {
+            let old_files = cluster.copy_disks(machine);
+            let current = cluster.copy_disks(machine);
+            let was_corrupt = cluster.journal.lock().corrupt_members.contains(&machine);
             let (disks, is_corrupt) = replace((current, was_corrupt));
-            cluster.swap_disks(number, disks, false);
-            if let Some(Observation::Stranger(is_stranger)) = observation {
-                cluster.set_foreign(number, is_stranger);
+            cluster.swap_disks(machine, disks, false);
+            if let Some(Observation::Stranger(is_foreign)) = observation {
+                cluster.set_foreign(machine, is_foreign);
             }
-            self.record_disk_swap(number, is_corrupt, observation);
-            (old, was_corrupt)
+            self.record_disk_swap(machine, is_corrupt, observation);
+            (old_files, was_corrupt)
         };
-        let kill = InjectedFault::new(Fault::Kill, vec![number]);
-        cluster.inject_fault(&kill, swapping).await
+        let kill = InjectedFault::new(Fault::Kill, vec![machine]);
+        cluster.inject_fault(&kill, swap_disks).await
     }
 
-    fn record_disk_swap(&self, number: usize, are_corrupt: bool, observation: Option<Observation>) {
+    fn record_disk_swap(&self, machine: usize, is_corrupt: bool, observation: Option<Observation>) {
         let mut journal = self.cluster.journal.lock();
-        journal.corrupt_members.remove(&number);
+        journal.corrupt_members.remove(&machine);
         journal
             .corrupt_members
-            .extend(are_corrupt.then_some(number));
+            .extend(is_corrupt.then_some(machine));
         observation
             .into_iter()
-            .for_each(|observation| journal.record_observation(number, observation));
+            .for_each(|observation| journal.record_observation(machine, observation));
     }
 
     /// Gives each machine empty disks as soon as the previous one reports that it is ready.
     async fn roll_out(&self, client: &mut Client, injected: &InjectedFault) {
-        for number in injected.members.iter().copied() {
-            if self.wait_for_ready_role(client, number).await != Some(false) {
+        for machine in injected.members.iter().copied() {
+            if self.wait_for_ready_role(client, machine).await != Some(false) {
                 return;
             }
-            self.log_fault(&InjectedFault::new(Fault::Rollout, vec![number]), "");
-            let wiped = Observation::Files {
+            self.log_fault(&InjectedFault::new(Fault::Rollout, vec![machine]), "");
+            let wipe_observation = Observation::Files {
                 are_old: false,
                 by_rollout: true,
             };
-            self.swap_disks(number, wiped, |_| (empty_disks(), false))
+            self.swap_disks(machine, wipe_observation, |_| (empty_disks(), false))
                 .await;
-            if self.wait_for_ready_role(client, number).await == Some(true) {
+            if self.wait_for_ready_role(client, machine).await == Some(true) {
                 return self
                     .cluster
                     .journal
                     .lock()
-                    .record_observation(number, Observation::ReadyAsLearner);
+                    .record_observation(machine, Observation::ReadyAsLearner);
             }
         }
     }
 
     /// Waits until a member passes its probe, and returns whether it is a learner.
-    async fn wait_for_ready_role(&self, client: &mut Client, number: usize) -> Option<bool> {
-        let polling = async {
+    async fn wait_for_ready_role(&self, client: &mut Client, machine: usize) -> Option<bool> {
+        let poll_until_ready = async {
             loop {
-                client.member = number;
+                client.member = machine;
                 // A learner rejects the probe, but the simulated port only opens once its member reports that it is
                 // ready.
-                if !self.cluster.is_foreign(number)
+                if !self.cluster.is_foreign(machine)
                     && let Ok(true) | Err(NotSupportedForLearner) = query_readiness(client).await
                     && let Ok(status) = client.call(StatusRequest {}).await
                 {
@@ -219,6 +221,6 @@ impl Operator {
                 sleep(RETRY_DELAY).await;
             }
         };
-        timeout(ROLLOUT_TIMEOUT, polling).await.ok()
+        timeout(ROLLOUT_TIMEOUT, poll_until_ready).await.ok()
     }
 }

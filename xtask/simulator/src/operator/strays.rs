@@ -26,9 +26,9 @@ impl Operator {
     /// See [`Fault::Forgotten`].
     pub(super) async fn power_on_forgotten(&self, duration: Duration) {
         let cluster = &self.cluster;
-        let earlier = Cluster::start(cluster.settings.clone(), Journal::default());
-        let operator = Operator::new(earlier.clone());
-        let client = &mut Client::new(earlier.clone(), 0);
+        let earlier_cluster = Cluster::start(cluster.settings.clone(), Journal::default());
+        let operator = Operator::new(earlier_cluster.clone());
+        let client = &mut Client::new(earlier_cluster.clone(), 0);
         wait_for_catch_up(client, 0).await;
         if cluster.settings.replica {
             operator.add_replica(client, FORGOTTEN_MACHINE, None).await;
@@ -41,10 +41,10 @@ impl Operator {
                 .await;
             wait_for_catch_up(client, FORGOTTEN_MACHINE).await;
         }
-        earlier.remove(0);
+        earlier_cluster.remove(0);
         let injected = InjectedFault::new(Fault::Forgotten, vec![FORGOTTEN_MACHINE]);
         self.log_fault(&injected, &format!(" for {duration:?}"));
-        let member = cluster.start_foreign_member(&earlier, FORGOTTEN_MACHINE);
+        let member = cluster.start_foreign_member(&earlier_cluster, FORGOTTEN_MACHINE);
         sleep(duration).await;
         member.process.kill();
         cluster.network.leave(FORGOTTEN_MACHINE);
@@ -55,15 +55,15 @@ impl Operator {
         let cluster = &self.cluster;
         let exclusive_guard = self.fault_lock.write().await;
         let members = self.converge().await;
-        let spare = (0..MEMBERS_MAX).find(|number| !members.contains(number));
-        let Some(stray) = spare.filter(|_| !members.is_empty()) else {
+        let spare_machine = (0..MEMBERS_MAX).find(|machine| !members.contains(machine));
+        let Some(stray) = spare_machine.filter(|_| !members.is_empty()) else {
             return;
         };
         self.log_fault(&InjectedFault::new(Fault::Stray, vec![stray]), "");
         cluster.set_ignores_members_file(stray, true);
         self.replace_volume(stray, empty_disks(), true).await;
-        let with_stray = machine_set(&members) | machine_set(&[stray]);
-        self.edit_members_file(Listing::Members(with_stray), Duration::ZERO)
+        let set_with_stray = machine_set(&members) | machine_set(&[stray]);
+        self.edit_members_file(Listing::Members(set_with_stray), Duration::ZERO)
             .await;
         sleep(SURVEY_TIMEOUT).await;
         // Only a starting member records a conflict.

@@ -20,15 +20,15 @@ use crate::{
     client::{Client, query_readiness},
     cluster::Cluster,
     disk::{Disks, empty_disks},
-    history::{InjectedFault, ListEvent, RECOVERY_TIMEOUT},
+    history::{InjectedFault, MembersFileEvent, RECOVERY_TIMEOUT},
     journal::Journal,
     plan::{Fault, Listing, MEMBERS_MAX, Settings, machine_set},
     system,
 };
 
-/// The time that a member gets to start, survey its peers and record the result.
+/// The time that a member gets to start, query its peers and record the result.
 pub(super) const SURVEY_TIMEOUT: Duration = Duration::from_secs(4);
-/// Members that start together wait this long for each other's hashes, which delays their first survey.
+/// Members that start together wait this long for each other's hashes, which delays their first query of their peers.
 const CORRUPT_CHECK_TIMEOUT: Duration = Duration::from_secs(8);
 /// The interval between checks of a client port.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -38,12 +38,12 @@ impl Operator {
     pub(super) async fn run_clones(&self, injected: &InjectedFault, duration: Duration) {
         let cluster = &self.cluster;
         let mut volumes = Vec::new();
-        for &number in &injected.members {
-            volumes.push((number, self.copy_volume(number).await));
+        for &machine in &injected.members {
+            volumes.push((machine, self.copy_volume(machine).await));
         }
         self.log_fault(injected, &format!(" for {duration:?}"));
         let clones = cluster.start_clones(volumes);
-        let watching = async {
+        let monitor_clones = async {
             loop {
                 sleep(POLL_INTERVAL).await;
                 let mut links = cluster.network.traffic().into_keys();
@@ -54,15 +54,15 @@ impl Operator {
                         from,
                         "volumes 1: a clone contacts the original cluster",
                     );
-                } else if let Some((number, _)) = clones.iter().find(|clone| clone.1.is_ready()) {
-                    return self.report_violation(*number, "volumes 1: a clone serves clients");
+                } else if let Some((machine, _)) = clones.iter().find(|clone| clone.1.is_ready()) {
+                    return self.report_violation(*machine, "volumes 1: a clone serves clients");
                 }
             }
         };
-        let _ = timeout(duration, watching).await;
-        for (number, clone) in clones {
+        let _ = timeout(duration, monitor_clones).await;
+        for (machine, clone) in clones {
             clone.process.kill();
-            cluster.network.leave(number);
+            cluster.network.leave(machine);
         }
     }
 
@@ -77,25 +77,26 @@ impl Operator {
         let exclusive_guard = self.fault_lock.write().await;
         let (volumes, members) = tokio::join!(self.earlier_volumes(size), self.converge());
         let minority = members.len().saturating_sub(1) / 2;
-        let live = &members[replaced.min(minority).min(size)..];
-        let old: Vec<_> = (0..volumes.len())
-            .filter(|number| !live.contains(number))
+        let live_machines = &members[replaced.min(minority).min(size)..];
+        let old_machines: Vec<_> = (0..volumes.len())
+            .filter(|machine| !live_machines.contains(machine))
             .collect();
-        if live.is_empty() || old.is_empty() {
+        if live_machines.is_empty() || old_machines.is_empty() {
             return;
         }
-        let attaching = async {
-            for &number in &old {
-                self.replace_volume(number, volumes[number].clone(), true)
+        let attach_volumes = async {
+            for &machine in &old_machines {
+                self.replace_volume(machine, volumes[machine].clone(), true)
                     .await;
             }
-            let all = Listing::Members(machine_set(live) | machine_set(&old));
+            let all = Listing::Members(machine_set(live_machines) | machine_set(&old_machines));
             self.edit_members_file(all, Duration::ZERO).await;
         };
-        self.inject(Fault::Kill, &old, attaching).await;
-        let injected = InjectedFault::new(Fault::Reattach { size, replaced }, old.clone());
+        self.inject(Fault::Kill, &old_machines, attach_volumes)
+            .await;
+        let injected = InjectedFault::new(Fault::Reattach { size, replaced }, old_machines.clone());
         self.log_fault(&injected, "");
-        let coexisting = async {
+        let run_both_clusters = async {
             let flags = &self.cluster.settings.flags;
             if flags
                 .iter()
@@ -107,22 +108,23 @@ impl Operator {
             drop(exclusive_guard);
             sleep(duration).await;
             let _exclusive_guard = self.fault_lock.write().await;
-            self.inject(Fault::Kill, live, sleep(RETRY_DELAY)).await;
-            for &number in live {
-                if timeout(RECOVERY_TIMEOUT, wait_until_ready(client, number))
+            self.inject(Fault::Kill, live_machines, sleep(RETRY_DELAY))
+                .await;
+            for &machine in live_machines {
+                if timeout(RECOVERY_TIMEOUT, wait_until_ready(client, machine))
                     .await
                     .is_err()
                 {
-                    self.report_violation(number, "volumes 2: old volumes lock a live member out");
+                    self.report_violation(machine, "volumes 2: old volumes lock a live member out");
                 }
             }
         };
         tokio::select! {
-            () = self.record_fault(&injected, coexisting) => {}
-            number = self.first_to_serve(&old) => self.report_violation(number, "volumes 2: an earlier cluster serves clients"),
+            () = self.record_fault(&injected, run_both_clusters) => {}
+            machine = self.first_to_serve(&old_machines) => self.report_violation(machine, "volumes 2: an earlier cluster serves clients"),
         }
-        for number in old {
-            self.replace_volume(number, empty_disks(), false).await;
+        for machine in old_machines {
+            self.replace_volume(machine, empty_disks(), false).await;
         }
     }
 
@@ -133,16 +135,16 @@ impl Operator {
             members,
             ..self.cluster.settings.clone()
         };
-        let earlier = Cluster::start(settings, Journal::default());
-        let client = &mut Client::new(earlier.clone(), 0);
-        for number in 0..members {
-            wait_until_ready(client, number).await;
+        let earlier_cluster = Cluster::start(settings, Journal::default());
+        let client = &mut Client::new(earlier_cluster.clone(), 0);
+        for machine in 0..members {
+            wait_until_ready(client, machine).await;
         }
         let volumes = (0..members)
-            .map(|number| earlier.copy_disks(number))
+            .map(|machine| earlier_cluster.copy_disks(machine))
             .collect();
-        for number in earlier.machine_ids() {
-            earlier.remove(number);
+        for machine in earlier_cluster.machine_ids() {
+            earlier_cluster.remove(machine);
         }
         volumes
     }
@@ -153,42 +155,42 @@ impl Operator {
         let cluster = &self.cluster;
         let _exclusive_guard = self.fault_lock.write().await;
         let before = self.converge().await;
-        let Some(&number) = before.iter().take(3).cycle().nth(first) else {
+        let Some(&machine) = before.iter().take(3).cycle().nth(first) else {
             return;
         };
-        let copy = self.copy_volume(number).await;
-        let resized = if before.len() == 3 { 0b11111 } else { 0b111 };
-        self.edit_members_file(Listing::Members(resized), Duration::ZERO)
+        let copy = self.copy_volume(machine).await;
+        let resized_set = if before.len() == 3 { 0b11111 } else { 0b111 };
+        self.edit_members_file(Listing::Members(resized_set), Duration::ZERO)
             .await;
         let after = self.converge().await;
         let membership_index = cluster.journal.lock().history.membership_index();
-        let injected = InjectedFault::new(Fault::Rollback, vec![number]);
-        let restoring = async {
+        let injected = InjectedFault::new(Fault::Rollback, vec![machine]);
+        let restore_copy = async {
             // Raft is only safe if no committed entry depends on the acknowledgements that the member forgets.
-            for &other in after.iter().filter(|other| **other != number) {
+            for &other in after.iter().filter(|other| **other != machine) {
                 wait_for_catch_up(client, other).await;
             }
             copy
         };
-        self.restart_with_disks(&injected, restoring).await;
-        let recovering = async {
+        self.restart_with_disks(&injected, restore_copy).await;
+        let recovery = async {
             let isolation = async {
                 sleep(duration.min(SURVEY_TIMEOUT)).await;
                 // The member must remember what its peers have reported when they fall silent.
                 if let Some(rest) = duration.checked_sub(SURVEY_TIMEOUT) {
-                    self.inject(Fault::Cut, &[number], sleep(rest)).await;
+                    self.inject(Fault::Cut, &[machine], sleep(rest)).await;
                 }
             };
-            self.inject(Fault::Unreachable, &[number], isolation).await;
+            self.inject(Fault::Unreachable, &[machine], isolation).await;
             sleep(RECOVERY_TIMEOUT).await;
         };
         tokio::select! {
-            () = self.record_fault(&injected, recovering) => {}
-            never = self.watch_outdated(client, number, membership_index) => match never {},
+            () = self.record_fault(&injected, recovery) => {}
+            never = self.watch_outdated(client, machine, membership_index) => match never {},
         }
-        if cluster.has_rejected_disks(number) {
+        if cluster.has_rejected_disks(machine) {
             cluster.journal.lock().count("rejected rollbacks");
-            self.replace_volume(number, empty_disks(), false).await;
+            self.replace_volume(machine, empty_disks(), false).await;
         }
     }
 
@@ -196,72 +198,77 @@ impl Operator {
     async fn watch_outdated(
         &self,
         client: &mut Client,
-        number: usize,
+        machine: usize,
         membership_index: u64,
     ) -> Infallible {
         loop {
-            client.member = self.first_to_serve(&[number]).await;
+            client.member = self.first_to_serve(&[machine]).await;
             let status = client.call(StatusRequest {}).await;
             if status.is_ok_and(|status| status.raft_applied_index < membership_index) {
-                self.report_violation(number, "volumes 3: an outdated member serves clients");
+                self.report_violation(machine, "volumes 3: an outdated member serves clients");
             }
             sleep(RETRY_DELAY).await;
         }
     }
 
     /// Waits until one of these machines opens its client port.
-    async fn first_to_serve(&self, numbers: &[usize]) -> usize {
+    async fn first_to_serve(&self, machines: &[usize]) -> usize {
         let is_serving = |it: &&usize| self.cluster.member(**it).is_some_and(|it| it.is_ready());
         loop {
-            match numbers.iter().find(is_serving) {
-                Some(number) => return *number,
+            match machines.iter().find(is_serving) {
+                Some(machine) => return *machine,
                 None => sleep(POLL_INTERVAL).await,
             }
         }
     }
 
     /// Restarts the member, because a simulated disk cannot be copied while it is in use.
-    async fn copy_volume(&self, number: usize) -> Disks {
-        let copying = async { self.cluster.copy_disks(number) };
-        self.inject(Fault::Kill, &[number], copying).await
+    async fn copy_volume(&self, machine: usize) -> Disks {
+        let copy_disks = async { self.cluster.copy_disks(machine) };
+        self.inject(Fault::Kill, &[machine], copy_disks).await
     }
 
-    pub(super) async fn replace_volume(&self, number: usize, disks: Disks, is_stranger: bool) {
+    pub(super) async fn replace_volume(&self, machine: usize, disks: Disks, is_foreign: bool) {
         let cluster = &self.cluster;
-        let swapping = async {
-            let loss = (system::now(), number, ListEvent::LosesData);
-            cluster.journal.lock().history.list_events.push(loss);
+        let swap_disks = async {
+            let loss = (system::now(), machine, MembersFileEvent::LosesData);
             cluster
                 .journal
-                .record_event(format!("n{number} gets another volume"));
-            cluster.swap_disks(number, disks, false);
-            cluster.set_foreign(number, is_stranger);
+                .lock()
+                .history
+                .members_file_events
+                .push(loss);
+            cluster
+                .journal
+                .record_event(format!("n{machine} gets another volume"));
+            cluster.swap_disks(machine, disks, false);
+            cluster.set_foreign(machine, is_foreign);
         };
-        self.inject(Fault::Kill, &[number], swapping).await;
+        self.inject(Fault::Kill, &[machine], swap_disks).await;
     }
 
     pub(super) async fn inject<T>(
         &self,
         fault: Fault,
-        numbers: &[usize],
+        machines: &[usize],
         during: impl Future<Output = T>,
     ) -> T {
-        let injected = InjectedFault::new(fault, numbers.into());
+        let injected = InjectedFault::new(fault, machines.into());
         self.log_fault(&injected, "");
         self.record_fault(&injected, self.cluster.inject_fault(&injected, during))
             .await
     }
 
-    fn report_violation(&self, number: usize, rule: &'static str) {
+    fn report_violation(&self, machine: usize, rule: &'static str) {
         let history = &mut self.cluster.journal.lock().history;
         history
             .volume_violation
-            .get_or_insert((system::now(), number, rule));
+            .get_or_insert((system::now(), machine, rule));
     }
 }
 
-async fn wait_until_ready(client: &mut Client, number: usize) {
-    client.member = number;
+async fn wait_until_ready(client: &mut Client, machine: usize) {
+    client.member = machine;
     while query_readiness(client).await != Ok(true) {
         sleep(RETRY_DELAY).await;
     }

@@ -84,7 +84,7 @@ impl Plan {
         plan.settings.backup = true;
         if seed.is_multiple_of(2) {
             plan.settings.bucket_outage_ms = Some(BUCKET_OUTAGE_MS);
-            // The first bases are only checked if no fault can have prevented them.
+            // The first base backups are only checked if no fault can have prevented them.
             for step in &mut plan.steps {
                 if matches!(step.what, What::Fault(_)) && step.at_ms < 2 * BUCKET_OUTAGE_MS {
                     step.at_ms += 2 * BUCKET_OUTAGE_MS;
@@ -108,7 +108,7 @@ impl Plan {
             let fault = builder.choose(&[Fault::Kill, Fault::PowerLoss]);
             for crash in 0..4 {
                 let members = plan.settings.members;
-                builder.add_strike(
+                builder.add_fault_step(
                     first_ms + 4000 * crash,
                     100,
                     Strike {
@@ -205,7 +205,7 @@ impl PlanBuilder {
 
     fn add_client_during(&mut self, at_ms: u64, for_ms: u64, client: Task, times: u32) {
         let seed = self.rng.random_range(0..10_000);
-        let what = What::Client(Work {
+        let action = What::Client(Work {
             client,
             times,
             seed,
@@ -214,7 +214,7 @@ impl PlanBuilder {
             self.steps.push(Step {
                 at_ms,
                 for_ms,
-                what,
+                what: action,
             });
         }
     }
@@ -227,7 +227,7 @@ impl PlanBuilder {
         ] {
             let at_ms = self.random_start_ms();
             let first = self.rng.random_range(0..3);
-            self.add_strike(
+            self.add_fault_step(
                 at_ms,
                 for_ms,
                 Strike {
@@ -275,7 +275,7 @@ impl PlanBuilder {
 
     /// Adds a downgrade to some of the plans in which no member joins.
     fn maybe_add_downgrade(&mut self) {
-        let adds_member = |step: &Step| matches!(&step.what, What::Fault(strike) if strike.fault.changes_members() || strike.fault.loses_data());
+        let adds_member = |step: &Step| matches!(&step.what, What::Fault(planned_fault) if planned_fault.fault.changes_members() || planned_fault.fault.loses_data());
         if !self.steps.iter().any(adds_member) && self.rng.random_ratio(1, 6) {
             self.add_client_during(0, RUN_DURATION_MS - MAX_FAULT_MS, Task::Downgrade, 1);
         }
@@ -298,7 +298,7 @@ impl PlanBuilder {
                 false => self.random_start_ms(),
             };
             let is_cued = !cues.is_empty() && self.rng.random_bool(cue_probability);
-            let strike = Strike {
+            let planned_fault = Strike {
                 fault: self.choose(kinds),
                 cue: is_cued.then(|| {
                     (
@@ -311,22 +311,35 @@ impl PlanBuilder {
                 disk: self.random_volume(),
             };
             let for_ms = self.random_duration_ms();
-            self.add_strike(at_ms, for_ms, strike);
+            self.add_fault_step(at_ms, for_ms, planned_fault);
         }
     }
 
     /// Adds two faults. The second waits for a log line that the first one causes.
-    fn add_fault_pair(&mut self, cause: Fault, first: usize, cue: &str, second: Strike) {
+    fn add_fault_pair(
+        &mut self,
+        cause: Fault,
+        first_member: usize,
+        cue: &str,
+        second_fault: Strike,
+    ) {
         let at_ms = self.random_start_ms();
         let cause_ms = self.random_duration_ms();
         let second_ms = self.random_duration_ms();
         let cue = Some((cue.into(), self.choose(&[0, 0, 1, 20])));
-        self.add_strike(at_ms, second_ms, Strike { cue, ..second });
-        self.add_strike(
+        self.add_fault_step(
+            at_ms,
+            second_ms,
+            Strike {
+                cue,
+                ..second_fault
+            },
+        );
+        self.add_fault_step(
             at_ms + 1,
             cause_ms,
             Strike {
-                first,
+                first: first_member,
                 ..on_leader(cause)
             },
         );
@@ -337,7 +350,7 @@ impl PlanBuilder {
         let percent = self.choose(&[5, 30, 100]);
         let seconds = self.choose(&[-3600, -20, -2, 2, 20, 3600]);
         let writes = self.rng.random();
-        let full = self.choose(&FULL_DISK_FAULTS);
+        let full_disk_fault = self.choose(&FULL_DISK_FAULTS);
         self.choose(&[
             Fault::Cut,
             Fault::Split,
@@ -359,7 +372,7 @@ impl PlanBuilder {
             Fault::SlowDisk { ms },
             Fault::SlowDisk { ms },
             Fault::HungDisk { writes },
-            full,
+            full_disk_fault,
             Fault::DiskErrors { percent },
             Fault::MoveLeader,
             Fault::Add,
@@ -379,12 +392,12 @@ impl PlanBuilder {
         self.rng.random_range(0..max_ms)
     }
 
-    fn add_strike(&mut self, at_ms: u64, for_ms: u64, strike: Strike) {
-        let what = What::Fault(strike);
+    fn add_fault_step(&mut self, at_ms: u64, for_ms: u64, planned_fault: Strike) {
+        let action = What::Fault(planned_fault);
         self.steps.push(Step {
             at_ms,
             for_ms,
-            what,
+            what: action,
         });
     }
 }

@@ -70,7 +70,7 @@ unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_i
 /// `buffer` must be valid for writes of `length` bytes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getrandom(buffer: *mut c_void, length: size_t, flags: c_uint) -> ssize_t {
-    let filled = with_scheduler(|scheduler| {
+    let filled_len = with_scheduler(|scheduler| {
         // SAFETY: the caller passes a valid buffer. It is zeroed first, because a slice must be initialised.
         let buffer = unsafe {
             buffer.write_bytes(0, length);
@@ -80,7 +80,7 @@ pub unsafe extern "C" fn getrandom(buffer: *mut c_void, length: size_t, flags: c
         length as ssize_t
     });
     // SAFETY: the arguments are those of the caller.
-    filled.unwrap_or_else(|| unsafe {
+    filled_len.unwrap_or_else(|| unsafe {
         real_syscall(
             libc::SYS_getrandom,
             [buffer as usize, length, flags as usize, 0, 0, 0],
@@ -113,21 +113,21 @@ unsafe extern "C" fn clock_nanosleep(
     remaining: *mut timespec,
 ) -> c_int {
     // SAFETY: the caller passes a valid time.
-    let requested = to_duration(unsafe { &*time });
-    let slept = yield_to_scheduler(|scheduler| {
+    let requested_time = to_duration(unsafe { &*time });
+    let sleep_result = yield_to_scheduler(|scheduler| {
         let deadline = match (flags, clock) {
             (libc::TIMER_ABSTIME, libc::CLOCK_REALTIME) => {
                 let clock = scheduler.current_process_clock();
-                requested
+                requested_time
                     .saturating_sub(clock.wall_epoch)
                     .div_f64(clock.rate)
             }
-            (libc::TIMER_ABSTIME, _) => deadline_at(scheduler, requested),
-            _ => deadline_after(scheduler, requested),
+            (libc::TIMER_ABSTIME, _) => deadline_at(scheduler, requested_time),
+            _ => deadline_after(scheduler, requested_time),
         };
         scheduler.sleep(None, Some(deadline));
     });
-    match slept {
+    match sleep_result {
         Some(()) => 0,
         // SAFETY: `ClockNanosleepFn` is the type of this function, and the arguments are those of the caller.
         None => unsafe {

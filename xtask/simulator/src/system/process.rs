@@ -70,16 +70,16 @@ impl Process {
 
     /// Wakes a task of this process at a simulated time, or soon if that time has passed. One of the process's own
     /// threads performs the wakeup.
-    pub fn wake(self, waker: Waker, at: Duration) {
+    pub fn wake(self, waker: Waker, deadline: Duration) {
         with_simulation(|simulation| {
             simulation
                 .wakers
                 .entry(self.0)
                 .or_default()
-                .push((at, waker));
+                .push((deadline, waker));
             simulation
                 .scheduler
-                .wake_no_later_than(Event::News(self.0), at);
+                .wake_no_later_than(Event::News(self.0), deadline);
         });
     }
 }
@@ -111,9 +111,9 @@ pub fn wake_tasks() {
         let due_and_next = with_simulation(|simulation| {
             let now = simulation.scheduler.read_clock();
             let wakers = simulation.wakers.entry(process).or_default();
-            let due = wakers.iter().position(|(at, _)| *at <= now);
+            let due = wakers.iter().position(|(deadline, _)| *deadline <= now);
             let due = due.map(|index| wakers.remove(index).1);
-            (due, wakers.iter().map(|(at, _)| *at).min())
+            (due, wakers.iter().map(|(deadline, _)| *deadline).min())
         });
         match due_and_next.unwrap_or_default() {
             (Some(waker), _) => waker.wake(),

@@ -64,7 +64,7 @@ impl RunPermit {
             RunPermit::KernelThread(signal) => signal.notify(),
             // SAFETY: guaranteed by the caller.
             #[cfg(target_arch = "x86_64")]
-            RunPermit::LentThread(context) => unsafe { context.give_back() },
+            RunPermit::LentThread(context) => unsafe { context.release() },
         }
     }
 }

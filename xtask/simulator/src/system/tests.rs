@@ -24,10 +24,14 @@ fn run_contending_threads() -> (Vec<u32>, Vec<u32>) {
                 for round in 0..20 {
                     thread::sleep(Duration::from_secs((number * 7 + round % 3).into()));
                     sender.send(number).unwrap();
-                    let mut passed = gate.0.lock().unwrap();
-                    *passed += 1;
+                    let mut pass_count = gate.0.lock().unwrap();
+                    *pass_count += 1;
                     gate.1.notify_one();
-                    drop(gate.1.wait_timeout(passed, Duration::from_secs(3)).unwrap());
+                    drop(
+                        gate.1
+                            .wait_timeout(pass_count, Duration::from_secs(3))
+                            .unwrap(),
+                    );
                 }
             });
         }
@@ -126,7 +130,7 @@ fn run_tokio_tasks(mut builder: Builder) -> Vec<u32> {
 /// Runs tasks with the seed from the environment. `seed_determines_tokio_task_order` runs this test in new processes,
 /// because tokio's random numbers also depend on how many runtimes were created before.
 #[test]
-fn tokios_tasks_come_to_an_end() {
+fn tokio_tasks_run_to_completion() {
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
     for builder in [Builder::new_current_thread, Builder::new_multi_thread] {
         let (order, summary) = simulate(seed, false, || run_tokio_tasks(builder()));
@@ -143,7 +147,7 @@ fn seed_determines_tokio_task_order() {
         command.args([
             "--nocapture",
             "--exact",
-            "system::tests::tokios_tasks_come_to_an_end",
+            "system::tests::tokio_tasks_run_to_completion",
         ]);
         let output = command.env("SEED", seed).output().unwrap();
         let text = String::from_utf8(output.stdout).unwrap();

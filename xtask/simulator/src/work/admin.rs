@@ -69,7 +69,7 @@ pub async fn enable_auth(client: &mut Client) {
 pub async fn add_and_delete_role(client: &mut Client) -> Result<()> {
     let role = client.unique_value(0);
     let name = role.clone();
-    let get = AuthRoleGetRequest { role: role.clone() };
+    let get_role = AuthRoleGetRequest { role: role.clone() };
     client
         .call(AuthRoleAddRequest { name: name.clone() })
         .await?;
@@ -81,10 +81,10 @@ pub async fn add_and_delete_role(client: &mut Client) -> Result<()> {
         .call(AuthRoleGrantPermissionRequest { name, perm })
         .await?;
     client.switch_to_random_member();
-    drop(client.call(get.clone()).await);
+    drop(client.call(get_role.clone()).await);
     client.call(AuthRoleDeleteRequest { role }).await?;
     client.switch_to_random_member();
-    client.call(get).await.map(drop)
+    client.call(get_role).await.map(drop)
 }
 
 /// Raises the `NOSPACE` alarm for a while.

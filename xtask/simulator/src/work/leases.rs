@@ -22,7 +22,7 @@ use crate::{client::Client, history::LockHold, plan::Task, system};
 const TTL_SECS: Range<i64> = 2..5;
 /// Maximum time for which a client uses its lease.
 const MAX_HOLD_TIME: Duration = Duration::from_secs(6);
-/// Maximum delay between the requests of a roaming client, and also their timeout.
+/// Maximum delay between the requests of a client that renews at random members, and also their timeout.
 const MAX_ROAMING_DELAY: Duration = Duration::from_millis(300);
 
 /// Runs a session. At its end, the client revokes the lease or lets it expire.
@@ -72,7 +72,7 @@ async fn keep_alive(mut client: Client, id: i64, ttl: Duration, done: &Cancellat
         }
         while !done.is_cancelled() {
             match client.call(LeaseKeepAliveRequest { id }).await {
-                Ok(renewed) if renewed.ttl <= 0 => return,
+                Ok(response) if response.ttl <= 0 => return,
                 Ok(_) => break,
                 Err(_) => {}
             }
@@ -117,7 +117,7 @@ async fn lock(client: &mut Client, lease: i64) -> Result<()> {
         lease,
     };
     let LockResponse { key, .. } = client.send(LockRequest::PATH, request).await?;
-    hold(client, name, lease).await;
+    hold_and_record(client, name, lease).await;
     client
         .send("/v3lockpb.Lock/Unlock", UnlockRequest { key })
         .await
@@ -134,13 +134,13 @@ async fn campaign(client: &mut Client, lease: i64) -> Result<()> {
     let CampaignResponse { leader, .. } = client
         .send("/v3electionpb.Election/Campaign", request)
         .await?;
-    hold(client, name, lease).await;
+    hold_and_record(client, name, lease).await;
     client
         .send("/v3electionpb.Election/Resign", ResignRequest { leader })
         .await
 }
 
-async fn hold(client: &mut Client, name: Bytes, lease: i64) {
+async fn hold_and_record(client: &mut Client, name: Bytes, lease: i64) {
     let acquired_at = system::now();
     client.sleep_up_to(MAX_HOLD_TIME).await;
     let time = acquired_at..system::now();

@@ -56,20 +56,20 @@ pub async fn renew(mut client: Client, duration: Duration) {
     };
     while system::now() < end {
         match send_with_failover(client, |_| LeaseKeepAliveRequest { id: lease.id }).await {
-            Ok(renewed) if renewed.ttl <= 0 => break,
+            Ok(response) if response.ttl <= 0 => break,
             Ok(_) => sleep(RENEWAL_INTERVAL).await,
             // The client has logged in again.
             Err(_) => {}
         }
     }
-    let renewed = (lease.id, system::now());
+    let renewed_lease = (lease.id, system::now());
     client
         .cluster
         .journal
         .lock()
         .history
         .renewed_leases
-        .push(renewed);
+        .push(renewed_lease);
 }
 
 /// Sends a request to one member after another until one serves it. A rejection by the store also counts as a response.

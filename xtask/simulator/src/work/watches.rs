@@ -73,7 +73,7 @@ impl Watcher {
         loop {
             let response: WatchResponse = stream.next().await?;
             let next_revision = match response.events.last().and_then(|event| event.kv.as_ref()) {
-                Some(last) => last.mod_revision + 1,
+                Some(last_kv) => last_kv.mod_revision + 1,
                 None if response.canceled => response.compact_revision,
                 None => response.header.unwrap_or_default().revision + 1,
             };
@@ -94,6 +94,6 @@ pub fn open_unread_watch(client: &Client) {
 }
 
 fn watch_all() -> WatchCreateRequest {
-    let all = read_all();
-    request::watch(all.key, all.range_end, 0)
+    let range = read_all();
+    request::watch(range.key, range.range_end, 0)
 }

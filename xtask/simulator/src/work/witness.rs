@@ -13,14 +13,14 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Writes a new key on one member, and reads all keys from another.
-pub async fn write_and_verify(client: &mut Client, acknowledged: &mut BTreeSet<Bytes>) {
+pub async fn write_and_verify(client: &mut Client, acknowledged_keys: &mut BTreeSet<Bytes>) {
     client.timeout = TIMEOUT;
     client.is_flaky = false;
     let is_cluster_member = |client: &Client| !client.cluster.is_foreign(client.member);
     let key = Bytes::from([b"k", &client.unique_value(0)[..]].concat());
     let request = put_request(client, key.clone(), 0);
     if is_cluster_member(client) && client.call(request).await.is_ok() {
-        acknowledged.insert(key);
+        acknowledged_keys.insert(key);
     }
     client.switch_to_random_member();
     let member = client.member;
@@ -31,7 +31,7 @@ pub async fn write_and_verify(client: &mut Client, acknowledged: &mut BTreeSet<B
         let found_keys = BTreeSet::from_iter(response.kvs.into_iter().map(|kv| kv.key));
         let mut journal = client.cluster.journal.lock();
         journal.count("looks for all writes");
-        if let Some(key) = acknowledged.difference(&found_keys).next() {
+        if let Some(key) = acknowledged_keys.difference(&found_keys).next() {
             journal.record_observation(member, Observation::Lacks(key.clone()));
         }
     }

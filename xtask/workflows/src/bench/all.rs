@@ -72,7 +72,7 @@ pub fn bench(filter: &str, binaries: &Binaries) -> Result<()> {
     let series = Series::open(&dir)?;
     // Measure a copy, because a later build may replace the original between two benchmarks.
     let server = workspace::target_subdir(&dir)?.join("node-bin");
-    if !short_hash(&server).is_ok_and(|copied| copied == hash) {
+    if !short_hash(&server).is_ok_and(|copy_hash| copy_hash == hash) {
         fs::copy(&original, &server).context("cannot copy the server")?;
     }
     let version = workspace::output_of(workspace::new_command(&server).arg("--version"))?;

@@ -41,12 +41,12 @@ impl Clients {
 
     /// Runs a load. `cpu_seconds` returns the CPU time of the servers so far.
     pub fn run(&self, load: &Value, cpu_seconds: impl Fn() -> Result<f64>) -> Result<LoadResult> {
-        let mut running = self.start(load)?;
-        let before = cpu_seconds()?;
-        let figures = running.wait_for_figures()?;
+        let mut running_load = self.start(load)?;
+        let cpu_before = cpu_seconds()?;
+        let figures = running_load.wait_for_figures()?;
         Ok(LoadResult {
             figures,
-            cpu_seconds: cpu_seconds()? - before,
+            cpu_seconds: cpu_seconds()? - cpu_before,
         })
     }
 

@@ -53,15 +53,15 @@ pub fn bench(keys: u64, case_filter: &str, binaries: &Binaries, report: &mut Rep
                 du_output["prefixes"][0]["keys"] == keys,
                 "du reports {du_output}"
             );
-            let idle = block_on(measure_puts_during(url, 1, async {
+            let idle_puts = block_on(measure_puts_during(url, 1, async {
                 sleep(MIN_DURATION).await;
                 Ok(())
             }))?;
-            let mut online = 0.0;
-            let busy = block_on(measure_puts_during(url, 1, async {
+            let mut online_seconds = 0.0;
+            let busy_puts = block_on(measure_puts_during(url, 1, async {
                 let server = server.clone();
                 let url = url.clone();
-                online = spawn_blocking(move || {
+                online_seconds = spawn_blocking(move || {
                     median_seconds(&server, &["etcdctl", "du", "--endpoints", &url])
                 })
                 .await??;
@@ -74,26 +74,26 @@ pub fn bench(keys: u64, case_filter: &str, binaries: &Binaries, report: &mut Rep
                 "--endpoints",
                 url,
             ]))?;
-            let offline = median_seconds(&server, &["etcdutl", "du", file])?;
-            let status = median_seconds(&server, &["etcdutl", "snapshot", "status", file])?;
+            let offline_seconds = median_seconds(&server, &["etcdutl", "du", file])?;
+            let status_seconds = median_seconds(&server, &["etcdutl", "snapshot", "status", file])?;
             let figures = vec![
-                Plain.figure("etcdctl du (s)", online),
-                Plain.figure("p99 put latency without du (ms)", idle.p99_us / 1e3),
-                Plain.figure("p99 put latency during du (ms)", busy.p99_us / 1e3),
-                Plain.figure("etcdutl du (s)", offline),
-                Plain.figure("etcdutl snapshot status (s)", status),
+                Plain.figure("etcdctl du (s)", online_seconds),
+                Plain.figure("p99 put latency without du (ms)", idle_puts.p99_us / 1e3),
+                Plain.figure("p99 put latency during du (ms)", busy_puts.p99_us / 1e3),
+                Plain.figure("etcdutl du (s)", offline_seconds),
+                Plain.figure("etcdutl snapshot status (s)", status_seconds),
             ];
             report.add(&format!("du, {keys} keys"), &[figures], &[]);
             report.require(
-                online <= (keys as f64 / 1e6).max(1.0),
+                online_seconds <= (keys as f64 / 1e6).max(1.0),
                 "du takes at most 1 s per million keys",
             );
             report.require(
-                busy.p99_us <= idle.p99_us + PUT_DELAY_US_MAX,
+                busy_puts.p99_us <= idle_puts.p99_us + PUT_DELAY_US_MAX,
                 "du adds at most 5 ms to the p99 of puts",
             );
             report.require(
-                offline <= status,
+                offline_seconds <= status_seconds,
                 "etcdutl du is no slower than snapshot status",
             );
         }

@@ -65,7 +65,8 @@ pub fn bench(keys: u64, case: &str, binaries: &Binaries, report: &mut Report) ->
         "--case must be one, two or three"
     );
     let cluster_keys = keys / 5 * 3;
-    // While a member is being replaced, the writer adds up to as much again to the databases and the leader's WAL.
+    // While a member is being replaced, the writer can add up to the same amount of data again to the databases and the
+    // leader's WAL.
     let space = [
         (run_one_member, 1, keys),
         (run_two_members, 2, keys),
@@ -89,7 +90,7 @@ pub fn bench(keys: u64, case: &str, binaries: &Binaries, report: &mut Report) ->
         let mut cluster = new_cluster(2)?;
         let learner = cluster.members.remove(1);
         cluster.run(|cluster| {
-            let client = &fill(cluster, keys)?;
+            let client = &load_and_age(cluster, keys)?;
             with_writer(clients, client, LIGHT_WRITES, || {
                 let read_time = cold_start(cluster, report)?;
                 if run_two_members {
@@ -109,22 +110,22 @@ pub fn bench(keys: u64, case: &str, binaries: &Binaries, report: &mut Report) ->
     Ok(())
 }
 
-fn check_free_space(needed: u64) -> Result<()> {
+fn check_free_space(required_bytes: u64) -> Result<()> {
     let dir = workspace::target_subdir("clusters")?;
     let sizes = rustix::fs::statvfs(&dir)?;
-    let free = sizes.f_bavail * sizes.f_frsize;
+    let free_bytes = sizes.f_bavail * sizes.f_frsize;
     ensure!(
-        free >= needed,
+        free_bytes >= required_bytes,
         "{} has {} GiB free, but this run needs {} GiB; free some space or lower --keys",
         dir.display(),
-        free >> 30,
-        needed.div_ceil(1 << 30)
+        free_bytes >> 30,
+        required_bytes.div_ceil(1 << 30)
     );
     Ok(())
 }
 
 /// Loads the keys and ages the files. Returns a client of the leader.
-fn fill(cluster: &mut Cluster, keys: u64) -> Result<Client> {
+fn load_and_age(cluster: &mut Cluster, keys: u64) -> Result<Client> {
     let leader = cluster.leader()?;
     let client = Client::with_timeout(&cluster.members[leader].client_url, STEP_TIMEOUT)?;
     for tenth in 0..10 {
@@ -184,13 +185,13 @@ fn with_writer(
 fn cold_start(cluster: &mut Cluster, report: &mut Report) -> Result<f64> {
     eprintln!("reading the file, then restarting the member");
     cluster.members[0].kill();
-    let mut file = evict(&cluster.members[0])?;
+    let mut file = evict_from_page_cache(&cluster.members[0])?;
     let mut buffer = vec![0; 1 << 20];
     let read_time = timed(|| {
         while file.read(&mut buffer)? > 0 {}
         Ok(())
     })?;
-    evict(&cluster.members[0])?;
+    evict_from_page_cache(&cluster.members[0])?;
     let seconds = timed(|| {
         cluster.start(0)?;
         cluster.members[0].wait_healthy(STEP_TIMEOUT)
@@ -214,7 +215,7 @@ fn add_member(
     report: &mut Report,
 ) -> Result<()> {
     eprintln!("adding a member");
-    let added = block_on(client.call(request::add_learner(&learner.peer_url)))?;
+    let response = block_on(client.call(request::add_learner(&learner.peer_url)))?;
     let seconds = timed(|| {
         cluster.join(learner)?;
         cluster.members[1].wait_healthy(STEP_TIMEOUT)
@@ -225,7 +226,7 @@ fn add_member(
     cluster.members[1].kill();
     cluster.wipe(1)?;
     cluster.members.truncate(1);
-    let id = added.member.unwrap_or_default().id;
+    let id = response.member.unwrap_or_default().id;
     Ok(block_on(client.call(MemberRemoveRequest { id })).map(drop)?)
 }
 
@@ -238,11 +239,19 @@ fn measure_list_pages(client: &Client, keys: u64, report: &mut Report) -> Result
         let read = |_| timed(|| Ok(block_on(client.call(page.clone())).map(drop)?));
         anyhow::Ok(1e3 * median((0..21).map(read).collect::<Result<_>>()?))
     };
-    let first = page_ms(0)?;
-    let last = page_ms(keys - PAGE_KEYS)?;
-    let figures = [("first page (ms)", first), ("last page (ms)", last)];
+    let first_page_ms = page_ms(0)?;
+    let last_page_ms = page_ms(keys - PAGE_KEYS)?;
+    let figures = [
+        ("first page (ms)", first_page_ms),
+        ("last page (ms)", last_page_ms),
+    ];
     add_figures(report, "a page of a list", &figures);
-    require_at_most(report, "first page ÷ last page", first / last, 2.0);
+    require_at_most(
+        report,
+        "first page ÷ last page",
+        first_page_ms / last_page_ms,
+        2.0,
+    );
     Ok(())
 }
 
@@ -254,13 +263,13 @@ fn compact_and_defragment(
 ) -> Result<()> {
     eprintln!("compacting");
     update_two_percent(client, keys)?;
-    let size = evict(member)?.metadata()?.len();
+    let size = evict_from_page_cache(member)?.metadata()?.len();
     let before = bytes_read(member)?;
     let seconds = timed(|| compact(client))?;
-    let share = (bytes_read(member)? - before) / size as f64;
+    let read_fraction = (bytes_read(member)? - before) / size as f64;
     let figures = [("time (s)", seconds)];
     add_figures(report, "compacting 2% of the keys", &figures);
-    require_at_most(report, "bytes read ÷ file size", share, 0.3);
+    require_at_most(report, "bytes read ÷ file size", read_fraction, 0.3);
     eprintln!("defragmenting");
     let seconds = timed(|| Ok(block_on(client.call(DefragmentRequest {})).map(drop)?))?;
     let size = fs::metadata(db_path(member))?.len();
@@ -280,7 +289,7 @@ fn recover_follower(
     keys: u64,
     report: &mut Report,
 ) -> Result<()> {
-    let client = &fill(cluster, keys)?;
+    let client = &load_and_age(cluster, keys)?;
     let follower = (cluster.leader()? + 1) % 3;
     let term = || anyhow::Ok(block_on(client.call(StatusRequest {}))?.raft_term);
     for (name, writes, is_replaced) in [
@@ -295,7 +304,7 @@ fn recover_follower(
             if is_replaced {
                 remove_and_add(cluster, follower, false)?;
             } else {
-                evict(&cluster.members[follower])?;
+                evict_from_page_cache(&cluster.members[follower])?;
                 sleep(DOWNTIME);
                 cluster.start(follower)?;
             }
@@ -329,7 +338,7 @@ fn db_path(member: &Member) -> PathBuf {
 }
 
 /// Drops the member's database from the page cache, and returns the open file.
-fn evict(member: &Member) -> Result<File> {
+fn evict_from_page_cache(member: &Member) -> Result<File> {
     let path = db_path(member);
     let file = File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
     // The kernel does not drop dirty pages.

@@ -84,7 +84,7 @@ async fn keep_alive(server: &Server<'_>) -> Result<Vec<Figure>> {
     let before = renewals.load(Relaxed);
     let cpu_before = server.leader_cpu_seconds()?;
     sleep(ROUND_DURATION).await;
-    let renewed = (renewals.load(Relaxed) - before).max(1) as f64;
+    let renewal_count = (renewals.load(Relaxed) - before).max(1) as f64;
     let elapsed = started.elapsed();
     let cpu = server.leader_cpu_seconds()? - cpu_before;
     if let Some(result) = renewal_tasks.try_join_next() {
@@ -99,8 +99,8 @@ async fn keep_alive(server: &Server<'_>) -> Result<Vec<Figure>> {
     )
     .await?;
     Ok(vec![
-        Rate.figure("renewals per second", renewed / elapsed.as_secs_f64()),
-        Cost.figure("server CPU per renewal (µs)", cpu * 1e6 / renewed),
+        Rate.figure("renewals per second", renewal_count / elapsed.as_secs_f64()),
+        Cost.figure("server CPU per renewal (µs)", cpu * 1e6 / renewal_count),
     ])
 }
 

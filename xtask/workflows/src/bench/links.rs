@@ -93,7 +93,7 @@ pub fn bench(case_filter: &str, binaries: &Binaries, report: &mut Report) -> Res
             false => Some(Vec::from_iter((0..8).map(|_| random_value()))),
         };
         let Some(values) = values else { continue };
-        let tcp = block_on(plain_tcp_seconds(&case)).context("plain TCP")?;
+        let tcp_seconds = block_on(plain_tcp_seconds(&case)).context("plain TCP")?;
         let measure_pair = |leader: (&str, &Path), follower: (&str, &Path)| {
             let name = format!("{}, {} leads, {} follows", case.name, leader.0, follower.0);
             match measure(&case, &values, [leader.1, leader.1, follower.1]) {
@@ -103,7 +103,7 @@ pub fn bench(case_filter: &str, binaries: &Binaries, report: &mut Report) -> Res
         };
         let mut figures = vec![
             Plain.figure("data (MB)", case.bytes as f64 / 1e6),
-            Plain.figure("plain TCP (s)", tcp),
+            Plain.figure("plain TCP (s)", tcp_seconds),
         ];
         figures.extend(measure_pair(node_bin, node_bin)?.1);
         report.add(
@@ -159,11 +159,11 @@ async fn plain_tcp_seconds(case: &LinkCase) -> io::Result<f64> {
     let address = relays.add(listener.local_addr()?)?;
     relays.set_shape(Some(case.shape));
     let started = Instant::now();
-    let sending = async {
+    let send = async {
         let zeros = vec![0; case.bytes];
         io::copy_buf(&mut &zeros[..], &mut TcpStream::connect(address).await?).await
     };
-    let receiving = async {
+    let receive = async {
         let bytes = listener.accept().await?.0.take(case.bytes as u64);
         io::copy_buf(
             &mut io::BufReader::with_capacity(ENTRY_LIMITS.0, bytes),
@@ -171,7 +171,7 @@ async fn plain_tcp_seconds(case: &LinkCase) -> io::Result<f64> {
         )
         .await
     };
-    tokio::try_join!(sending, receiving)?;
+    tokio::try_join!(send, receive)?;
     Ok(started.elapsed().as_secs_f64())
 }
 
@@ -213,14 +213,14 @@ fn measure(case: &LinkCase, values: &[Bytes], binaries: [&Path; 3]) -> Result<Ve
             let rate = case.shape.bytes_per_second / 5.0;
             let writes =
                 (case.has_writes).then(|| tokio::spawn(write_steadily(leader.clone(), rate)));
-            let healthy = follower.wait_healthy(CATCH_UP_TIMEOUT);
+            let health_result = follower.wait_healthy(CATCH_UP_TIMEOUT);
             if let Some(writes) = writes {
                 writes.abort();
                 block_on(writes).unwrap_or(Ok(()))?;
             }
-            healthy?;
+            health_result?;
             let transferred_mb = (relays.bytes_transferred() - before) as f64 / 1e6;
-            let measured = (started.elapsed().as_secs_f64(), transferred_mb);
+            let measurement = (started.elapsed().as_secs_f64(), transferred_mb);
             let snapshots = follower.metric("etcd_network_snapshot_receive_success");
             if needs_snapshot && snapshots < Some(1.0) {
                 bail!("the follower has caught up without a snapshot");
@@ -233,23 +233,23 @@ fn measure(case: &LinkCase, values: &[Bytes], binaries: [&Path; 3]) -> Result<Ve
                 ..RangeRequest::default()
             }))?;
             match block_on(follower.hash_kv(revision))? == block_on(leader.hash_kv(revision))? {
-                true => Ok(measured),
+                true => Ok(measurement),
                 false => bail!("the follower has other data than the leader"),
             }
         };
-        let by_entries = catch_up(backlog_txns(values, case.bytes), 4, false)?;
+        let log_catch_up = catch_up(backlog_txns(values, case.bytes), 4, false)?;
         thread::sleep(CAUGHT_UP_WAIT);
         let small_txn = txn(vec![(0, Bytes::new())]);
-        let by_snapshot = catch_up(vec![small_txn; SMALL_PUTS], PUT_CLIENTS, true)?;
+        let snapshot_catch_up = catch_up(vec![small_txn; SMALL_PUTS], PUT_CLIENTS, true)?;
         let puts = block_on(measure_puts_during(&url, PUT_CLIENTS, async {
             sleep(PUT_DURATION).await;
             Ok(())
         }))?;
         Ok(vec![
-            Cost.figure("log catch-up time (s)", by_entries.0),
-            Cost.figure("log catch-up traffic (MB)", by_entries.1),
-            Cost.figure("snapshot catch-up time (s)", by_snapshot.0),
-            Cost.figure("snapshot catch-up traffic (MB)", by_snapshot.1),
+            Cost.figure("log catch-up time (s)", log_catch_up.0),
+            Cost.figure("log catch-up traffic (MB)", log_catch_up.1),
+            Cost.figure("snapshot catch-up time (s)", snapshot_catch_up.0),
+            Cost.figure("snapshot catch-up traffic (MB)", snapshot_catch_up.1),
             Rate.figure("puts per second", puts.puts_per_second),
             NoisyCost.figure("p99 put latency (ms)", puts.p99_us / 1e3),
         ])

@@ -48,14 +48,14 @@ fn renew(server: &Server, nodes: u64, updates: u64) -> Result<Vec<Figure>> {
         "updates": updates,
         "value_bytes": VALUE_BYTES,
     });
-    let measured = server.clients.run(&load, || server.cluster_cpu_seconds())?;
+    let result = server.clients.run(&load, || server.cluster_cpu_seconds())?;
     let updates = updates as f64;
-    let figure = |path| measured.figure(path);
+    let figure = |path| result.figure(path);
     Ok(vec![
         Rate.figure("updates per second", updates / figure("/seconds")?),
         Cost.figure(
             "server CPU per update (µs)",
-            measured.cpu_seconds * 1e6 / updates,
+            result.cpu_seconds * 1e6 / updates,
         ),
         NoisyCost.figure("p99 latency (ms)", figure("/latency_us/p99")? / 1e3),
         NoisyCost.figure(

@@ -48,14 +48,14 @@ fn update(server: &Server, per_second: Option<u64>, updates: u64) -> Result<Vec<
     // All members share one device, to which the other cluster writes nothing while it is idle. The first round also
     // counts the creation of the keys, which the median ignores.
     let written_before = workspace::or_skip(device_bytes_written(data_dir))?;
-    let measured = clients.run(&load, || server.cluster_cpu_seconds())?;
+    let result = clients.run(&load, || server.cluster_cpu_seconds())?;
     let updates = updates as f64;
-    let cpu_us = measured.cpu_seconds * 1e6 / updates;
-    let milliseconds = |path| anyhow::Ok(measured.figure(path)? / 1e3);
+    let cpu_us = result.cpu_seconds * 1e6 / updates;
+    let milliseconds = |path| anyhow::Ok(result.figure(path)? / 1e3);
     // At a fixed rate, the throughput shows whether the server has kept up.
     let throughput = if per_second.is_none() { Rate } else { Plain };
     let mut figures = vec![
-        throughput.figure("updates per second", updates / measured.figure("/seconds")?),
+        throughput.figure("updates per second", updates / result.figure("/seconds")?),
         Cost.figure("server CPU per update (µs)", cpu_us),
         Cost.figure("median latency (ms)", milliseconds("/latency_us/p50")?),
         NoisyCost.figure("p99 latency (ms)", milliseconds("/latency_us/p99")?),

@@ -121,10 +121,10 @@ fn measure_puts(
         let leader = cluster.leader()?;
         Client::lazy(&cluster.members[leader].client_url)
     })?;
-    let put_for = |time: Duration| {
+    let put_for = |duration: Duration| {
         block_on(try_join_all(clients.iter().map(|client| async move {
             let mut ticks = interval(Duration::from_secs(1) / per_second);
-            for put in 0..time.as_secs() as u32 * per_second {
+            for put in 0..duration.as_secs() as u32 * per_second {
                 ticks.tick().await;
                 let key = format!("/registry/leases/kube-node-lease/node-{}", put % LEASES);
                 client.put(key, [b'v'; LEASE_BYTES]).await?;
@@ -132,15 +132,15 @@ fn measure_puts(
             anyhow::Ok(())
         })))
     };
-    let written =
+    let bytes_written =
         |index: usize| -> Result<f64> { volumes[index].iter().map(Volume::bytes_written).sum() };
     put_for(SETTLE_DELAY)?;
-    let before = try_map([0, 1], written)?;
+    let before = try_map([0, 1], bytes_written)?;
     let started = Instant::now();
     put_for(PUT_DURATION)?;
     let member_seconds = MEMBERS as f64 * started.elapsed().as_secs_f64();
     let figures = try_map([0, 1], |index| {
-        let rate = (written(index)? - before[index]) / member_seconds;
+        let rate = (bytes_written(index)? - before[index]) / member_seconds;
         Ok(vec![
             Cost.figure("disk writes per member (kB/s)", rate / 1e3),
         ])
@@ -151,7 +151,7 @@ fn measure_puts(
 /// Many clients put, a compaction removes the history, and the members are idle for a minute.
 fn measure_burst(binaries: [&Path; 2]) -> Result<FigurePair> {
     let clients = Clients::build()?;
-    let compacted = try_map(binaries, |binary| {
+    let compacted_clusters = try_map(binaries, |binary| {
         let cluster = start_cluster(binary)?;
         let load = json!({
             "load": "burst",
@@ -168,7 +168,7 @@ fn measure_burst(binaries: [&Path; 2]) -> Result<FigurePair> {
         block_on(client.call(request::physical_compaction(block_on(client.revision())?)))?;
         Ok((cluster, peak, Instant::now()))
     })?;
-    try_map(compacted, |(cluster, peak, compacted_at)| {
+    try_map(compacted_clusters, |(cluster, peak, compacted_at)| {
         sleep(IDLE_DURATION.saturating_sub(compacted_at.elapsed()));
         Ok(vec![
             Cost.figure(PEAK_MEMORY, peak),

@@ -68,8 +68,8 @@ fn round(
         let changes = sum("etcd_server_leader_changes_seen_total");
         (changes, sum("etcd_server_heartbeat_send_failures_total"))
     };
-    let is_filled = block_on(Client::lazy(&server.endpoint)?.get("bench-filled"))?.is_some();
-    if !is_filled {
+    let is_loaded = block_on(Client::lazy(&server.endpoint)?.get("bench-filled"))?.is_some();
+    if !is_loaded {
         block_on(load(&server.endpoint, 0..KEYS, VALUE_BYTES))?;
         block_on(Client::lazy(&server.endpoint)?.put("bench-filled", ""))?;
     }
@@ -78,7 +78,7 @@ fn round(
         ..request::all_keys()
     };
     let before = counters();
-    let (mut puts, mut health_latencies, reads) = block_on(run(
+    let (mut put_latencies, mut health_latencies, reads) = block_on(run(
         &server.endpoint,
         &server.endpoints[member],
         readers,
@@ -86,14 +86,23 @@ fn round(
     ))?;
     let after = counters();
     Ok(vec![
-        NoisyCost.figure("median put latency (ms)", percentile(&mut puts, 0.5) / 1e3),
-        NoisyCost.figure("p99 put latency (ms)", percentile(&mut puts, 0.99) / 1e3),
-        Detail.figure("maximum put latency (ms)", percentile(&mut puts, 1.0) / 1e3),
+        NoisyCost.figure(
+            "median put latency (ms)",
+            percentile(&mut put_latencies, 0.5) / 1e3,
+        ),
+        NoisyCost.figure(
+            "p99 put latency (ms)",
+            percentile(&mut put_latencies, 0.99) / 1e3,
+        ),
+        Detail.figure(
+            "maximum put latency (ms)",
+            percentile(&mut put_latencies, 1.0) / 1e3,
+        ),
         Detail.figure(
             "maximum /health latency (ms)",
             percentile(&mut health_latencies, 1.0) / 1e3,
         ),
-        // A rate of zero would fail.
+        // Without readers the rate is zero, which would fail the check, so it is reported only as a detail.
         (if readers == 0 { Detail } else { Rate }).figure("reads", reads as f64),
         Detail.figure("leader changes", after.0 - before.0),
         Detail.figure("late heartbeats", after.1 - before.1),

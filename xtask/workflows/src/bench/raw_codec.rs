@@ -14,13 +14,13 @@ use tonic_prost::ProstCodec;
 pub const READ_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Encodes requests with prost, and passes the raw bytes of each response to a function.
-pub struct RawCodec<Q, A> {
-    read: fn(&mut DecodeBuf<'_>) -> Result<A, Status>,
-    request: PhantomData<fn(Q)>,
+pub struct RawCodec<Req, Resp> {
+    read: fn(&mut DecodeBuf<'_>) -> Result<Resp, Status>,
+    request: PhantomData<fn(Req)>,
 }
 
-impl<Q, A> RawCodec<Q, A> {
-    pub fn new(read: fn(&mut DecodeBuf<'_>) -> Result<A, Status>) -> Self {
+impl<Req, Resp> RawCodec<Req, Resp> {
+    pub fn new(read: fn(&mut DecodeBuf<'_>) -> Result<Resp, Status>) -> Self {
         RawCodec {
             read,
             request: PhantomData,
@@ -29,7 +29,7 @@ impl<Q, A> RawCodec<Q, A> {
 }
 
 /// Returns a codec that yields only the size of each response.
-pub fn response_size<Q>() -> RawCodec<Q, usize> {
+pub fn response_size<Req>() -> RawCodec<Req, usize> {
     RawCodec::new(|buf| {
         let bytes = buf.remaining();
         buf.advance(bytes);
@@ -37,26 +37,26 @@ pub fn response_size<Q>() -> RawCodec<Q, usize> {
     })
 }
 
-impl<Q: Message + Default + 'static, A: Send + 'static> Codec for RawCodec<Q, A> {
-    type Encode = Q;
-    type Decode = A;
-    type Encoder = <ProstCodec<Q, Q> as Codec>::Encoder;
-    type Decoder = RawCodec<Q, A>;
+impl<Req: Message + Default + 'static, Resp: Send + 'static> Codec for RawCodec<Req, Resp> {
+    type Encode = Req;
+    type Decode = Resp;
+    type Encoder = <ProstCodec<Req, Req> as Codec>::Encoder;
+    type Decoder = RawCodec<Req, Resp>;
 
     fn encoder(&mut self) -> Self::Encoder {
-        ProstCodec::<Q, Q>::default().encoder()
+        ProstCodec::<Req, Req>::default().encoder()
     }
 
-    fn decoder(&mut self) -> RawCodec<Q, A> {
+    fn decoder(&mut self) -> RawCodec<Req, Resp> {
         RawCodec::new(self.read)
     }
 }
 
-impl<Q, A> Decoder for RawCodec<Q, A> {
-    type Item = A;
+impl<Req, Resp> Decoder for RawCodec<Req, Resp> {
+    type Item = Resp;
     type Error = Status;
 
-    fn decode(&mut self, buf: &mut DecodeBuf<'_>) -> Result<Option<A>, Status> {
+    fn decode(&mut self, buf: &mut DecodeBuf<'_>) -> Result<Option<Resp>, Status> {
         (self.read)(buf).map(Some)
     }
 }

@@ -15,7 +15,7 @@ const NOISE: f64 = 1.25;
 /// The additional factor for a [`Kind::NoisyCost`].
 const TAIL_NOISE: f64 = 2.0;
 /// The minimum throughput with a backup, relative to the throughput without one.
-const BACKUP_SHARE_MIN: f64 = 0.9;
+const BACKUP_THROUGHPUT_RATIO_MIN: f64 = 0.9;
 
 /// What node-bin is compared with, which determines the expected ratios.
 pub enum Reference {
@@ -53,7 +53,7 @@ impl Reference {
                 (cell.and_then(Cell::ratio), NOISE * NOISE)
             }
             Reference::OtherBuild | Reference::EtcdTools => (Some(1.0), NOISE),
-            Reference::WithoutBackup => (Some(BACKUP_SHARE_MIN), NOISE),
+            Reference::WithoutBackup => (Some(BACKUP_THROUGHPUT_RATIO_MIN), NOISE),
         };
         let ratio = ratio(figure.name, values);
         // Memory growth can be negative, and the mean of zero requests is NaN.
@@ -242,15 +242,15 @@ mod tests {
 
     #[test]
     fn a_ratio_fails_if_it_is_worse_than_its_reference_beyond_noise() {
-        let twice = || page("case", "2 / 1 = **2.00**");
-        let build = || Reference::OtherBuild;
+        let page_reference = || page("case", "2 / 1 = **2.00**");
+        let build_reference = || Reference::OtherBuild;
         let cases: [(&dyn Fn() -> Reference, _, _, _); 6] = [
-            (&twice, Rate, [900.0, 130.0], 125.0),
-            (&twice, Cost, [1.0, 310.0], 315.0),
-            (&twice, NoisyCost, [1.0, 620.0], 630.0),
-            (&build, Rate, [900.0, 81.0], 79.0),
-            (&build, Cost, [1.0, 124.0], 126.0),
-            (&build, NoisyCost, [1.0, 249.0], 251.0),
+            (&page_reference, Rate, [900.0, 130.0], 125.0),
+            (&page_reference, Cost, [1.0, 310.0], 315.0),
+            (&page_reference, NoisyCost, [1.0, 620.0], 630.0),
+            (&build_reference, Rate, [900.0, 81.0], 79.0),
+            (&build_reference, Cost, [1.0, 124.0], 126.0),
+            (&build_reference, NoisyCost, [1.0, 249.0], 251.0),
         ];
         for (reference, kind, good, bad) in cases {
             for node_bin in good {
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_fails_for_a_steady_loss_or_a_large_one() {
+    fn backup_check_fails_on_a_consistent_or_large_throughput_loss() {
         for (node_bin, expected) in [
             ([80.0, 95.0, 85.0, 120.0, 70.0, 88.0, 80.0], Passed),
             ([80.0, 89.0, 85.0, 120.0, 70.0, 88.0, 80.0], Failed),
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_gets_medians_the_largest_peak_and_no_details() {
+    fn page_cells_use_medians_and_max_peak_memory_and_omit_details() {
         let round = |value| {
             let figures = [(Cost, "time"), (Cost, PEAK_MEMORY), (Detail, "elections")];
             Vec::from(figures.map(|(kind, name)| kind.figure(name, value)))

@@ -100,20 +100,20 @@ pub fn run_requests(
         "warm_up_ms": WARM_UP.as_millis(),
         "length_ms": ROUND_DURATION.as_millis(),
     });
-    let mut running = server.clients.start(&load)?;
+    let mut running_load = server.clients.start(&load)?;
     let cpu_before = server.cluster_cpu_seconds()?;
     let threads_before = thread_cpu_seconds(server.members[0])?;
-    let measured = LoadResult {
-        figures: running.wait_for_figures()?,
+    let result = LoadResult {
+        figures: running_load.wait_for_figures()?,
         cpu_seconds: server.cluster_cpu_seconds()? - cpu_before,
     };
     let threads_after = thread_cpu_seconds(server.members[0])?;
-    let request_count = measured.figure("/calls")?;
+    let request_count = result.figure("/calls")?;
     let values = [
-        request_count / measured.figure("/seconds")?,
-        measured.cpu_seconds * 1e6 / request_count.max(1.0),
-        measured.figure("/latency_us/p50")?,
-        measured.figure("/latency_us/p99")?,
+        request_count / result.figure("/seconds")?,
+        result.cpu_seconds * 1e6 / request_count.max(1.0),
+        result.figure("/latency_us/p50")?,
+        result.figure("/latency_us/p99")?,
     ];
     let mut figures = standard_figures(values);
     // Client TLS runs on other threads, so its table would only repeat these figures.

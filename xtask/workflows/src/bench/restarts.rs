@@ -87,7 +87,7 @@ fn run(server: &Path, clients: &Path, is_secure: bool) -> Result<Value> {
             certificates.enable_peer_tls(member);
             urls.extend(member.secure_url.clone());
         }
-        command.arg(urls.join(",")).arg(certificates.authority);
+        command.arg(urls.join(",")).arg(certificates.ca_cert);
     } else {
         command.arg(cluster.endpoints().join(","));
     }

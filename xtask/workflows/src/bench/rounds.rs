@@ -123,7 +123,7 @@ pub struct Baseline {
 /// The server binaries given on the command line.
 pub struct Binaries {
     pub server: Option<PathBuf>,
-    pub against: Option<PathBuf>,
+    pub baseline: Option<PathBuf>,
 }
 
 impl Binaries {
@@ -136,7 +136,7 @@ impl Binaries {
 
     /// Returns the baseline given on the command line, or else etcd.
     pub fn baseline(&self) -> Result<Baseline> {
-        Ok(match self.against.clone() {
+        Ok(match self.baseline.clone() {
             Some(binary) => Baseline {
                 name: "other",
                 binary,
@@ -173,7 +173,7 @@ pub fn measure(
         .transpose()?;
     let ca_cert = certificates
         .as_ref()
-        .map(|certs| workspace::read(&certs.authority))
+        .map(|certs| workspace::read(&certs.ca_cert))
         .transpose()?;
     let start_cluster = |binary: &Path, members| {
         let mut cluster = Cluster::new(&vec![binary; members], &[])?;

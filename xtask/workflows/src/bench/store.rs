@@ -126,10 +126,10 @@ fn measure(binary: &Path, options: &cli::Store, clients: &Clients) -> Result<Vec
         // reads.
         read_keys(client)?;
         steps.run("list all keys with --keys-only", |_| {
-            timed(|| read_keys(client))
+            measure_median_time(|| read_keys(client))
         })?;
         steps.run("snapshot to a client", |_| {
-            timed(|| receive_snapshot(clients, url))
+            measure_median_time(|| receive_snapshot(clients, url))
         })?;
         steps.restart()?;
 
@@ -223,7 +223,7 @@ fn memory_afterwards(cluster: &Cluster) -> Result<Figure> {
 }
 
 /// Returns the median duration of `work`.
-fn timed(work: impl Fn() -> Result<()>) -> Result<Vec<Figure>> {
+fn measure_median_time(work: impl Fn() -> Result<()>) -> Result<Vec<Figure>> {
     let round = |_| {
         let started = Instant::now();
         work().map(|()| started.elapsed().as_secs_f64())

@@ -205,14 +205,14 @@ fn run_overload_case(
         reset_peak_memory(&cluster.members)?;
 
         let observers = Observers::start(cluster, &url)?;
-        let mut clients = clients.start(&case.load(&url, divisor, options.duration))?;
+        let mut clients = clients.start(&case.load_spec(&url, divisor, options.duration))?;
         let (peak_mb, mut member_loss) = monitor_members(cluster, options.duration);
         let busy_stats = member_loss
             .is_none()
             .then(|| clients.wait_for_figures())
             .transpose()?;
         drop(clients);
-        let observed = observers.finish()?;
+        let observations = observers.finish()?;
         let top_mismatch = match run_tool_json(
             tool,
             &[
@@ -242,7 +242,7 @@ fn run_overload_case(
             peak_mb,
             member_loss,
             elections,
-            observations: observed,
+            observations,
             top_mismatch,
             busy_stats: busy_stats.unwrap_or_default(),
         })

@@ -25,7 +25,7 @@ const OVERHEAD_MAX: f64 = 0.01;
 
 pub fn bench(case_filter: &str, binaries: &Binaries, report: &mut Report) -> Result<()> {
     let Some(baseline) = binaries
-        .against
+        .baseline
         .as_ref()
         .filter(|_| "counting".contains(case_filter))
     else {
@@ -34,16 +34,16 @@ pub fn bench(case_filter: &str, binaries: &Binaries, report: &mut Report) -> Res
     if !workspace::is_installed("valgrind") {
         return workspace::skip("valgrind is not installed".into());
     }
-    let added = instructions_per_range(&binaries.server()?, DISPATCH)?
+    let added_instructions = instructions_per_range(&binaries.server()?, DISPATCH)?
         - instructions_per_range(baseline, DISPATCH)?;
     let total = instructions_per_range(baseline, CONNECTION)?;
     let figures = vec![
         Plain.figure("instructions per serializable range", total),
-        Plain.figure("instructions added by counting", added),
+        Plain.figure("instructions added by counting", added_instructions),
     ];
     report.add("counting", &[figures], &[]);
     report.require(
-        added <= total * OVERHEAD_MAX,
+        added_instructions <= total * OVERHEAD_MAX,
         "counting adds at most 1% to a serializable range",
     );
     Ok(())

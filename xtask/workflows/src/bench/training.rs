@@ -41,7 +41,7 @@ pub fn train(binary: &Path) -> Result<()> {
     }
     let cert_dir = crate::tempdir()?;
     let certificates = Certificates::new(cert_dir.path())?;
-    let ca_cert = workspace::read(&certificates.authority)?;
+    let ca_cert = workspace::read(&certificates.ca_cert)?;
     let mut cluster = Cluster::new(&[binary; 3], &[])?;
     cluster.enable_client_tls(&certificates.certificate, &certificates.key)?;
     cluster.run(|cluster| {

@@ -38,7 +38,7 @@ enum ServerKind {
 }
 
 /// Runs all commands of `client` against three node-bin members and three members of `server`.
-pub fn etcdctl(client: &GoEtcd, node_bin: &Path, server: &GoEtcd) -> Result<()> {
+pub fn compare_clusters(client: &GoEtcd, node_bin: &Path, server: &GoEtcd) -> Result<()> {
     let (node_bin_result, etcd_result) = thread::scope(|scope| {
         let node_bin_thread =
             scope.spawn(|| run_on_new_cluster(&client.etcdctl, node_bin, ServerKind::NodeBin));
@@ -77,42 +77,42 @@ fn run_on_new_cluster(
 ) -> Result<Vec<Exchange>> {
     Cluster::new(&[server; MEMBERS], FLAGS)?.run(|cluster| {
         let mut ctl = Etcdctl::new(etcdctl_path, cluster.endpoints());
-        scenario(&mut ctl, cluster, kind)?;
+        run_scenario(&mut ctl, cluster, kind)?;
         Ok(ctl.exchanges)
     })
 }
 
-fn scenario(ctl: &mut Etcdctl, cluster: &mut Cluster, kind: ServerKind) -> Result<()> {
-    keys::keys(ctl)?;
-    keys::watches(ctl)?;
-    members::endpoints(ctl)?;
+fn run_scenario(ctl: &mut Etcdctl, cluster: &mut Cluster, kind: ServerKind) -> Result<()> {
+    keys::check_keys(ctl)?;
+    keys::check_watches(ctl)?;
+    members::check_endpoints(ctl)?;
     // The hashes match etcd's only until a key has had a lease, because lease ids are random.
     ctl.run("endpoint hashkv")?;
-    sessions::leases(ctl)?;
-    sessions::lock(ctl)?;
-    sessions::election(ctl)?;
-    keys::mirror(ctl)?;
-    members::alarms(ctl)?;
-    members::leadership(ctl, cluster)?;
-    maintenance::snapshot_and_defrag(ctl, cluster)?;
-    maintenance::downgrade(ctl)?;
-    users::users(ctl)?;
+    sessions::check_leases(ctl)?;
+    sessions::check_lock(ctl)?;
+    sessions::check_election(ctl)?;
+    keys::check_mirror(ctl)?;
+    members::check_alarms(ctl)?;
+    members::check_leadership_transfer(ctl, cluster)?;
+    maintenance::check_snapshot_and_defrag(ctl, cluster)?;
+    maintenance::check_downgrade(ctl)?;
+    users::check_users_and_roles(ctl)?;
     ctl.endpoints = cluster.endpoints();
     // The other members may not have applied `auth disable` yet.
-    members::endpoints(ctl)?;
-    members::members(ctl, cluster)?;
+    members::check_endpoints(ctl)?;
+    members::check_membership_changes(ctl, cluster)?;
     if kind == ServerKind::Etcd {
         return Ok(());
     }
-    maintenance::perf_checks(ctl)?;
-    let mut untried = ctl.untested_commands()?;
-    untried.retain(|command| {
+    maintenance::run_perf_checks(ctl)?;
+    let mut untested_commands = ctl.untested_commands()?;
+    untested_commands.retain(|command| {
         !EXCLUDED_COMMANDS
             .iter()
             .any(|excluded| command.starts_with(excluded))
     });
-    if !untried.is_empty() {
-        bail!("these commands were not tried: {untried:?}");
+    if !untested_commands.is_empty() {
+        bail!("these commands were not tried: {untested_commands:?}");
     }
     Ok(())
 }

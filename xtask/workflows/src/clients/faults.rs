@@ -73,7 +73,7 @@ const COMMANDS: [(&str, SuccessCriterion); 14] = [
 
 /// Prints a table for each fault, and fails if node-bin's tool does worse than etcd's. `filter` selects layouts, and
 /// `seed` picks a single fault in one of them.
-pub fn faults(
+pub fn compare_under_faults(
     server: &Path,
     node_bin_etcdctl: &Path,
     etcd: &GoEtcd,

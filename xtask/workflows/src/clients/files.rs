@@ -37,8 +37,8 @@ pub fn compare_etcdutl(server: &Path, node_bin_etcdutl: &Path, etcd: &GoEtcd) ->
         let data_dir = &cluster.members[0].data_dir;
         compare(
             "etcdutl",
-            &record(data_dir, node_bin_etcdutl)?,
-            &record(data_dir, &etcd_etcdutl)?,
+            &record_outputs(data_dir, node_bin_etcdutl)?,
+            &record_outputs(data_dir, &etcd_etcdutl)?,
             etcd,
         )?;
     }
@@ -46,7 +46,7 @@ pub fn compare_etcdutl(server: &Path, node_bin_etcdutl: &Path, etcd: &GoEtcd) ->
 }
 
 /// Runs all command lines on a copy of a data directory.
-fn record(data_dir: &Path, etcdutl: &Path) -> Result<Vec<CommandOutput>> {
+fn record_outputs(data_dir: &Path, etcdutl: &Path) -> Result<Vec<CommandOutput>> {
     let dir = crate::tempdir()?;
     workspace::run(
         workspace::command("cp -r")
@@ -66,7 +66,7 @@ fn record(data_dir: &Path, etcdutl: &Path) -> Result<Vec<CommandOutput>> {
             (Bytes, status_without_size),
         ]);
     }
-    let plain = [
+    let plain_lines = [
         "version x -w x",
         "snapshot status",
         "snapshot restore a b",
@@ -75,7 +75,7 @@ fn record(data_dir: &Path, etcdutl: &Path) -> Result<Vec<CommandOutput>> {
         "migrate",
         "defrag",
     ];
-    lines.extend(plain.map(|line| (Bytes, line.into())));
+    lines.extend(plain_lines.map(|line| (Bytes, line.into())));
     // The tools' help texts differ.
     lines.extend(["snapshot", "nonsense", "help migrate"].map(|line| (Status, line.into())));
     // This comes last, because etcd's tool modifies the file.

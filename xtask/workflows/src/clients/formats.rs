@@ -216,8 +216,8 @@ pub struct CommandOutput {
 /// Compares node-bin's `etcdctl` with etcd's.
 pub fn compare_formats(server: &Path, node_bin_etcdctl: &Path, etcd: &GoEtcd) -> Result<()> {
     let mut cluster = Cluster::new(&[server], super::FLAGS)?;
-    let etcd_outputs = record(&mut cluster, &etcd.etcdctl)?;
-    let node_bin_outputs = record(&mut cluster, node_bin_etcdctl)?;
+    let etcd_outputs = record_outputs(&mut cluster, &etcd.etcdctl)?;
+    let node_bin_outputs = record_outputs(&mut cluster, node_bin_etcdctl)?;
     compare("etcdctl", &node_bin_outputs, &etcd_outputs, etcd)
 }
 
@@ -263,13 +263,13 @@ pub fn compare(
 }
 
 /// Runs all command lines against a new member.
-fn record(cluster: &mut Cluster, etcdctl: &Path) -> Result<Vec<CommandOutput>> {
+fn record_outputs(cluster: &mut Cluster, etcdctl: &Path) -> Result<Vec<CommandOutput>> {
     let member = &mut cluster.members[0];
     member.kill();
     // The directory does not exist before the first start.
     let _ = fs::remove_dir_all(&member.data_dir);
     let endpoint = member.client_url.clone();
-    let dir = member.log.with_extension("files");
+    let dir = member.log_path.with_extension("files");
     workspace::create_dir(&dir)?;
     cluster.start_all()?;
     let id = i64::from_str_radix(LEASE, 16).unwrap_or_default();

@@ -11,8 +11,8 @@ use crate::{
     workspace::{self, parse_json},
 };
 
-/// Puts, reads, watches and leases through different members, then logs in.
-pub fn curl(endpoints: &[String]) -> Result<()> {
+/// Puts, reads, watches and uses leases through different members, then logs in.
+pub fn check_with_curl(endpoints: &[String]) -> Result<()> {
     let [first, second, third] = endpoints else {
         bail!("three members are expected, not {endpoints:?}");
     };
@@ -67,10 +67,10 @@ fn check_auth(member: &str, key: &str) -> Result<()> {
     let response = post(member, "auth/authenticate", &root, &[])?;
     let token = response["token"].as_str().unwrap_or_default();
     let token = ["-H", &format!("Authorization: {token}")];
-    let allowed = post(member, "kv/range", &range, &token)?;
+    let authenticated_response = post(member, "kv/range", &range, &token)?;
     post(member, "auth/disable", &json!({}), &token)?;
-    if allowed["header"]["revision"].is_null() {
-        bail!("a logged-in user got {allowed}");
+    if authenticated_response["header"]["revision"].is_null() {
+        bail!("a logged-in user got {authenticated_response}");
     }
     Ok(())
 }

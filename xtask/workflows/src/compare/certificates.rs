@@ -104,7 +104,7 @@ impl ServerPair {
             let member = &mut cluster.members[0];
             certs.enable_peer_tls(member);
             member.extra_flags.extend([
-                format!("--trusted-ca-file={}", certs.authority.display()),
+                format!("--trusted-ca-file={}", certs.ca_cert.display()),
                 format!("--client-crl-file={}", crl_file.display()),
                 format!("--peer-crl-file={}", crl_file.display()),
             ]);
@@ -152,13 +152,13 @@ impl Fixture {
         let under_test = Certificates {
             certificate: create_subdir("shown")?.join("shown.pem"),
             key: dir.join("shown/key.pem"),
-            authority: ordinary.authority.clone(),
+            ca_cert: ordinary.ca_cert.clone(),
         };
         authority.renew(&under_test)?;
         // All servers and clients trust all authorities.
-        let own_ca = fs::read_to_string(&ordinary.authority)?;
+        let ordinary_ca = fs::read_to_string(&ordinary.ca_cert)?;
         let form_cas: String = forms.iter().map(|form| &form.trusted[..]).collect();
-        write(&ordinary.authority, own_ca + &form_cas)?;
+        write(&ordinary.ca_cert, ordinary_ca + &form_cas)?;
         Ok(Fixture {
             etcdctl: etcd.etcdctl.clone(),
             ordinary: ServerPair::new(ordinary, &crl_file, etcd, peer, server)?,
@@ -211,8 +211,8 @@ impl Fixture {
         let ordinary = &mut self.ordinary;
         let under_test = &mut self.under_test;
         // One side presents the form: the client in the first connection, and the server in the second.
-        let (by_client, by_server) = tokio::join!(
-            connect(
+        let (client_differences, server_differences) = tokio::join!(
+            check_connections(
                 &self.etcdctl,
                 &under_test.certs,
                 &mut under_test.peer,
@@ -221,7 +221,7 @@ impl Fixture {
                 form.accepted_from_client,
                 form.accepted_from_member,
             ),
-            connect(
+            check_connections(
                 &self.etcdctl,
                 &ordinary.certs,
                 &mut ordinary.peer,
@@ -234,9 +234,9 @@ impl Fixture {
         let label_with = |presenter| {
             move |difference| format!("{}, shown by the {presenter}: {difference}", form.name)
         };
-        let differences = by_client.into_iter().map(label_with("client"));
+        let differences = client_differences.into_iter().map(label_with("client"));
         let differences = differences
-            .chain(by_server.into_iter().map(label_with("server")))
+            .chain(server_differences.into_iter().map(label_with("server")))
             .collect();
         println!("{}", form.name);
         Ok(differences)
@@ -245,7 +245,7 @@ impl Fixture {
 
 /// Connects each kind of client to etcd and to node-bin, expecting the given results at the client ports and at the
 /// peer ports. Returns the mismatches.
-async fn connect(
+async fn check_connections(
     binary: &Path,
     certs: &Certificates,
     peer: &mut EtcdPeer,
@@ -304,7 +304,7 @@ async fn etcdctl_connects(
         let mut command = Command::new(binary);
         command
             .arg(format!("--endpoints={url}"))
-            .arg(format!("--cacert={}", certs.authority.display()))
+            .arg(format!("--cacert={}", certs.ca_cert.display()))
             .arg(format!("--cert={}", certs.certificate.display()))
             .arg(format!("--key={}", certs.key.display()))
             .arg(format!("--command-timeout={timeout}"))

@@ -69,7 +69,7 @@ const MAX_ATTEMPTS: u32 = 3;
 
 /// The settings shared by all mixes of a run.
 struct Comparison {
-    mixes: MixTool,
+    mix_tool: MixTool,
     etcd: PathBuf,
     node_bin: PathBuf,
     /// How node-bin learns of a memory limit.
@@ -97,7 +97,7 @@ pub fn compare(options: cli::CompareClients, seed: Option<u64>) -> Result<()> {
     let seeds = cli::chosen_seeds(seed, options.seeds).unwrap_or(default_seeds);
     let prerequisites =
         GoEtcd::obtain(REFERENCE_RELEASE).and_then(|etcd| Ok((etcd, MixTool::build(is_short)?)));
-    let Some((etcd, mixes)) = workspace::or_skip(prerequisites)? else {
+    let Some((etcd, mix_tool)) = workspace::or_skip(prerequisites)? else {
         return Ok(());
     };
     let mut command = String::from("cargo xtask compare clients");
@@ -119,7 +119,7 @@ pub fn compare(options: cli::CompareClients, seed: Option<u64>) -> Result<()> {
         |_| MemoryLimit::Cgroup,
     );
     let comparison = Comparison {
-        mixes,
+        mix_tool,
         etcd: etcd.etcd,
         node_bin,
         limit,
@@ -164,7 +164,7 @@ impl Comparison {
 
     /// Runs one mix, with retries, until it has a result. Returns the outcome and a message for the user.
     fn run(&self, seed: u64) -> Result<(MixOutcome, String)> {
-        let mix = self.mixes.generate(seed)?;
+        let mix = self.mix_tool.generate(seed)?;
         let mut retry_notes = String::new();
         for _ in 1..MAX_ATTEMPTS {
             match self.run_once(&mix) {

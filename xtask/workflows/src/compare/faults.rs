@@ -26,7 +26,7 @@
 //! - the clients of `stall` get an error that etcd's clients do not get;
 //! - node-bin loses a renewed lease that etcd retains, or retains an abandoned one over 6 s longer;
 //! - a request, an event or the recovery takes over 3 s longer than with etcd;
-//! - a probe is wrong for over 3 s longer than etcd's: a health check passes while reads fail (`/health`, `/readyz`,\n
+//! - a probe is wrong for over 3 s longer than etcd's: a health check passes while reads fail (`/health`, `/readyz`,
 //!   gRPC health), or `/livez` fails while they succeed.
 //!
 //! Elections are random and CPU cores are shared, so a row that fails for any reason but the first is retried once. The
@@ -160,14 +160,14 @@ fn run_table(
         "== {count} faults at Go {} and at ours, {CONCURRENCY} at a time; each takes about a minute",
         etcd.version
     );
-    let next = AtomicUsize::new(0);
+    let next_index = AtomicUsize::new(0);
     let done = AtomicUsize::new(0);
     let runtime = Handle::current();
     let started = Instant::now();
     let work = || {
         let _entered = runtime.enter();
         let mut outcomes = Vec::new();
-        while let Some(&row) = rows.get(next.fetch_add(1, Ordering::Relaxed)) {
+        while let Some(&row) = rows.get(next_index.fetch_add(1, Ordering::Relaxed)) {
             let outcome = run_row(row, server, &etcd.etcd, checks_timings);
             outcomes.push((
                 row,
@@ -189,22 +189,22 @@ fn run_table(
 fn summarize(mut outcomes: Vec<(Row, Outcome)>) -> Result<()> {
     outcomes.sort_by_key(|(row, _)| row.to_string());
     println!();
-    let mut failed = 0;
+    let mut failure_count = 0;
     for (row, outcome) in &outcomes {
         let result = match outcome {
             Outcome::Passed => "passed".into(),
             Outcome::PassedOnRetry => "passed at the second try".into(),
             Outcome::Failed(error) => {
-                failed += 1;
+                failure_count += 1;
                 format!("FAILED: {error}")
             }
         };
         println!("{:<22} {result}", row.to_string());
     }
-    match failed {
+    match failure_count {
         0 => Ok(()),
         _ => bail!(
-            "{failed} of {} rows failed; the logs of the members are in {}",
+            "{failure_count} of {} rows failed; the logs of the members are in {}",
             outcomes.len(),
             workspace::target_subdir("faults")?.display()
         ),
@@ -262,13 +262,13 @@ fn run(row: Row, binary: &Path, log_dir: &Path) -> Result<ClientRecord> {
     cluster.inject_fault()?;
     observers.on_fault_injected();
     sleep(FAULT_DURATION / 2);
-    let exited = cluster.restart_if_exited()?;
+    let has_exited = cluster.restart_if_exited()?;
     sleep(FAULT_DURATION / 2);
     observers.stop_probes();
     cluster.heal()?;
     let recovery = cluster.recover();
     let mut record = observers.finish(recovery.is_ok())?;
-    record.exited = exited;
+    record.exited = has_exited;
     match recovery {
         Ok(elapsed) => record.recovery_time = elapsed,
         Err(error) => record.violations.push(format!("{error:#}")),

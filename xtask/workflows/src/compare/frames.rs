@@ -33,14 +33,19 @@ pub fn compare(server: &Path, etcd: &GoEtcd) -> Result<()> {
     for protocol in [Protocol::Grpc, Protocol::Http1] {
         verdict.compare(server, etcd, protocol, &catalog::scenarios(protocol))?;
     }
-    if let Some(newer) = workspace::or_skip(GoEtcd::obtain(BENCHMARK_RELEASE))? {
-        verdict.compare(server, &newer, Protocol::Grpc, &catalog::added_in_3_7())?;
+    if let Some(newer_etcd) = workspace::or_skip(GoEtcd::obtain(BENCHMARK_RELEASE))? {
+        verdict.compare(
+            server,
+            &newer_etcd,
+            Protocol::Grpc,
+            &catalog::added_in_3_7(),
+        )?;
     }
-    for (index, known) in known::ALL.iter().enumerate() {
+    for (index, difference) in known::ALL.iter().enumerate() {
         if verdict.observed_differences.contains(&index) {
-            println!("known: {}", known.reason);
+            println!("known: {}", difference.reason);
         } else {
-            println!("no longer differs: {}", known.reason);
+            println!("no longer differs: {}", difference.reason);
             verdict.failures += 1;
         }
     }
@@ -81,7 +86,7 @@ impl Verdict {
         if protocol == Protocol::Grpc {
             runs.push((server, Route::Proxy));
         }
-        let transcripts = record(&runs, protocol, scenarios)?;
+        let transcripts = record_transcripts(&runs, protocol, scenarios)?;
         for (index, scenario) in scenarios.iter().enumerate() {
             let plain = transcripts[0][index].as_ref().context("etcd skipped it")?;
             let tls = transcripts[1][index].as_ref().context("etcd skipped it")?;
@@ -117,7 +122,7 @@ impl Verdict {
 }
 
 /// Runs the scenarios against a new server for each run. The runs are concurrent, because they mostly wait.
-fn record(
+fn record_transcripts(
     runs: &[(&Path, Route)],
     protocol: Protocol,
     scenarios: &[Scenario],
@@ -136,8 +141,8 @@ fn record(
             })
         });
         let threads: Vec<_> = threads.collect();
-        let joined = threads.into_iter().map(|thread| thread.join());
-        joined
+        let results = threads.into_iter().map(|thread| thread.join());
+        results
             .map(|result| result.map_err(|_| anyhow!("a run panicked"))?)
             .collect()
     })

@@ -40,8 +40,8 @@ impl Identities {
 
     /// Returns the named user with the tokens of its last login, or the anonymous identity.
     pub fn by_name(&self, name: &str) -> Identity {
-        let known = self.0.iter().find(|identity| identity.name == name);
-        known.cloned().unwrap_or_default()
+        let identity = self.0.iter().find(|identity| identity.name == name);
+        identity.cloned().unwrap_or_default()
     }
 
     /// Records a login.

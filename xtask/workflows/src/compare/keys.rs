@@ -18,13 +18,13 @@ const KEYS: [&[u8]; 11] = [
     b"\xff\xff",
 ];
 /// A random key. One time in ten, the special keys are candidates too.
-pub fn key(rng: &mut SmallRng) -> Bytes {
+pub fn random_key(rng: &mut SmallRng) -> Bytes {
     let first_index = if rng.random_ratio(1, 10) { 0 } else { 2 };
     Bytes::from_static(KEYS[first_index..].choose(rng).copied().unwrap_or_default())
 }
 
 /// A random range end, which is empty about half of the time.
-pub fn range_end(rng: &mut SmallRng) -> Bytes {
+pub fn random_range_end(rng: &mut SmallRng) -> Bytes {
     let end = if rng.random() { KEYS.choose(rng) } else { None };
     Bytes::from_static(end.copied().unwrap_or_default())
 }

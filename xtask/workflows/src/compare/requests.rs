@@ -13,7 +13,7 @@ use kvstore::{
 use rand::{Rng, rngs::SmallRng, seq::IndexedRandom};
 use testkit::request;
 
-use super::keys::{key, range_end};
+use super::keys::{random_key, random_range_end};
 use crate::client::Client;
 
 /// The outcome of an RPC without the fields that differ between servers: the response as text, or the error's code and
@@ -98,15 +98,15 @@ impl Rpc {
     /// Generates a random RPC.
     pub fn generate(rng: &mut SmallRng, state: StoreState) -> Rpc {
         match rng.random_range(0..100) {
-            0..25 => range(rng, state).into(),
-            25..50 => put(rng).into(),
-            50..62 => delete_range(rng, state).into(),
+            0..25 => random_range_request(rng, state).into(),
+            25..50 => random_put(rng).into(),
+            50..62 => random_delete_range(rng, state).into(),
             62..90 => {
                 let constraints = TxnConstraints {
                     deletes_to_end: rng.random(),
                     depth: 0,
                 };
-                let txn = txn(rng, state, constraints);
+                let txn = random_txn(rng, state, constraints);
                 Rpc {
                     deletes_to_end: deletes_to_end(&txn),
                     ..txn.into()
@@ -114,7 +114,7 @@ impl Rpc {
             }
             // There is never an active alarm.
             90 => AlarmRequest::default().into(),
-            91..94 => Rpc::lease(rng),
+            91..94 => Rpc::random_lease_rpc(rng),
             94..97 => {
                 let request = CompactionRequest {
                     // After a compaction at revision 0, etcd returns the hash of an empty store.
@@ -134,7 +134,7 @@ impl Rpc {
         }
     }
 
-    fn lease(rng: &mut SmallRng) -> Rpc {
+    fn random_lease_rpc(rng: &mut SmallRng) -> Rpc {
         let id = rng.random_range(1..=MAX_LEASE_ID);
         match rng.random_range(0..10) {
             0..3 => {
@@ -172,8 +172,8 @@ fn deletes_to_end(txn: &TxnRequest) -> bool {
 /// Returns a key range to read or delete. With users, the range is never inverted, because whether etcd permits that
 /// depends on the shape of a tree.
 fn key_range(rng: &mut SmallRng, state: StoreState) -> (Bytes, Bytes) {
-    let key = key(rng);
-    let end = range_end(rng);
+    let key = random_key(rng);
+    let end = random_range_end(rng);
     let is_inverted = !end.is_empty() && *end != *b"\0" && end < key;
     if state.has_users && is_inverted {
         (end, key)
@@ -201,7 +201,7 @@ fn revision_filter(rng: &mut SmallRng, state: StoreState) -> i64 {
     }
 }
 
-fn range(rng: &mut SmallRng, state: StoreState) -> RangeRequest {
+fn random_range_request(rng: &mut SmallRng, state: StoreState) -> RangeRequest {
     let (key, range_end) = key_range(rng, state);
     RangeRequest {
         key,
@@ -220,12 +220,12 @@ fn range(rng: &mut SmallRng, state: StoreState) -> RangeRequest {
     }
 }
 
-fn put(rng: &mut SmallRng) -> PutRequest {
+fn random_put(rng: &mut SmallRng) -> PutRequest {
     let ignore_value = rng.random_ratio(1, 10);
     let has_value = !ignore_value || rng.random_ratio(1, 5);
     let value = format!("v{}", rng.random_range(0..10));
     PutRequest {
-        key: key(rng),
+        key: random_key(rng),
         value: if has_value {
             value.into()
         } else {
@@ -242,7 +242,7 @@ fn put(rng: &mut SmallRng) -> PutRequest {
     }
 }
 
-fn delete_range(rng: &mut SmallRng, state: StoreState) -> DeleteRangeRequest {
+fn random_delete_range(rng: &mut SmallRng, state: StoreState) -> DeleteRangeRequest {
     let (key, range_end) = key_range(rng, state);
     DeleteRangeRequest {
         key,
@@ -261,13 +261,15 @@ struct TxnConstraints {
     depth: usize,
 }
 
-fn txn(rng: &mut SmallRng, state: StoreState, constraints: TxnConstraints) -> TxnRequest {
-    let compares = rng.random_range(0..3);
-    let compare = (0..compares).map(|_| compare(rng, state)).collect();
+fn random_txn(rng: &mut SmallRng, state: StoreState, constraints: TxnConstraints) -> TxnRequest {
+    let compare_count = rng.random_range(0..3);
+    let compare = (0..compare_count)
+        .map(|_| random_compare(rng, state))
+        .collect();
     let [success, failure] = [(); 2].map(|()| {
         let count = rng.random_range(0..4);
         (0..count)
-            .map(|_| operation(rng, state, constraints))
+            .map(|_| random_operation(rng, state, constraints))
             .collect()
     });
     TxnRequest {
@@ -277,11 +279,15 @@ fn txn(rng: &mut SmallRng, state: StoreState, constraints: TxnConstraints) -> Tx
     }
 }
 
-fn operation(rng: &mut SmallRng, state: StoreState, constraints: TxnConstraints) -> RequestOp {
+fn random_operation(
+    rng: &mut SmallRng,
+    state: StoreState,
+    constraints: TxnConstraints,
+) -> RequestOp {
     let request = match rng.random_range(0..20) {
-        0..7 => Request::RequestRange(range(rng, state)),
+        0..7 => Request::RequestRange(random_range_request(rng, state)),
         7..10 => {
-            let mut deletion = delete_range(rng, state);
+            let mut deletion = random_delete_range(rng, state);
             if !constraints.deletes_to_end && *deletion.range_end == *b"\0" {
                 deletion.range_end.clear();
             }
@@ -289,7 +295,7 @@ fn operation(rng: &mut SmallRng, state: StoreState, constraints: TxnConstraints)
         }
         10..12 if constraints.depth < MAX_TXN_DEPTH => {
             let depth = constraints.depth + 1;
-            Request::RequestTxn(txn(
+            Request::RequestTxn(random_txn(
                 rng,
                 state,
                 TxnConstraints {
@@ -300,7 +306,7 @@ fn operation(rng: &mut SmallRng, state: StoreState, constraints: TxnConstraints)
         }
         12 => return RequestOp::default(),
         _ => {
-            let mut put = put(rng);
+            let mut put = random_put(rng);
             put.ignore_value &= !constraints.deletes_to_end;
             put.ignore_lease &= !constraints.deletes_to_end;
             Request::RequestPut(put)
@@ -309,7 +315,7 @@ fn operation(rng: &mut SmallRng, state: StoreState, constraints: TxnConstraints)
     request::op(request)
 }
 
-fn compare(rng: &mut SmallRng, state: StoreState) -> Compare {
+fn random_compare(rng: &mut SmallRng, state: StoreState) -> Compare {
     let revision = state.revision - rng.random_range(0..MAX_REVISION_AGE);
     let (target, union) = match rng.random_range(0..6) {
         0 => (0, TargetUnion::Version(rng.random_range(0..4))),

@@ -52,10 +52,10 @@ pub fn compare(node_bin: &Path, etcd: &GoEtcd, filter: &str) -> Result<()> {
         etcd.version
     );
     let temp_dir = crate::tempdir()?;
-    let next = AtomicUsize::new(1);
+    let next_number = AtomicUsize::new(1);
     let started = Instant::now();
-    let outcomes = in_parallel(&cases, CONCURRENCY, |case| {
-        let number = next.fetch_add(1, Ordering::Relaxed);
+    let outcomes = parallel_map(&cases, CONCURRENCY, |case| {
+        let number = next_number.fetch_add(1, Ordering::Relaxed);
         let dir = temp_dir.path().join(number.to_string());
         let outcome = run(case, &dir, &etcd.etcd, node_bin);
         if let Err(difference) = &outcome {
@@ -72,8 +72,10 @@ pub fn compare(node_bin: &Path, etcd: &GoEtcd, filter: &str) -> Result<()> {
     if mismatch_count > 0 {
         bail!("{mismatch_count} configurations have another effect");
     }
-    let observed: Vec<_> = outcomes.into_iter().flatten().flatten().collect();
-    let obsolete = known::ALL.iter().find(|known| !observed.contains(known));
+    let observed_differences: Vec<_> = outcomes.into_iter().flatten().flatten().collect();
+    let obsolete = known::ALL
+        .iter()
+        .find(|known| !observed_differences.contains(known));
     match obsolete.filter(|_| filter.is_empty()) {
         Some(known) => bail!("this difference is gone: {known}"),
         None => {
@@ -98,10 +100,10 @@ fn run(
         |binary: &Path, name: &str| start::start(case, binary, &dir.join(name), &ports);
     let etcd_run = start_server(etcd, "go")?;
     let node_bin_run = start_server(node_bin, "ours")?;
-    let mut known = Vec::new();
+    let mut known_differences = Vec::new();
     for (field, etcd_value, node_bin_value) in differences(&etcd_run, &node_bin_run) {
         match known::find(&case.name, &field) {
-            Some(difference) => known.push(difference),
+            Some(difference) => known_differences.push(difference),
             None => {
                 bail!(
                     "{}\n  {field} at Go's: {etcd_value}\n  {field} at ours: {node_bin_value}",
@@ -110,7 +112,7 @@ fn run(
             }
         }
     }
-    Ok(known)
+    Ok(known_differences)
 }
 
 /// Each field that differs, with its two values. A server that rejects its configuration may do so before or after
@@ -144,16 +146,16 @@ fn differences(
 }
 
 /// Applies `work` to all items on `threads` threads. The results are in the order of the items.
-fn in_parallel<T: Sync, R: Send>(
+fn parallel_map<T: Sync, R: Send>(
     items: &[T],
     threads: usize,
     work: impl Fn(&T) -> R + Sync,
 ) -> Vec<R> {
-    let next = AtomicUsize::new(0);
+    let next_index = AtomicUsize::new(0);
     let worker = || {
         let mut results = Vec::new();
         loop {
-            let index = next.fetch_add(1, Ordering::Relaxed);
+            let index = next_index.fetch_add(1, Ordering::Relaxed);
             let Some(item) = items.get(index) else {
                 return results;
             };

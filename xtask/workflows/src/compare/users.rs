@@ -13,7 +13,7 @@ use kvstore::pb::{
 use rand::{Rng, rngs::SmallRng, seq::IndexedRandom};
 
 use super::{
-    keys::{key, range_end},
+    keys::{random_key, random_range_end},
     requests::Rpc,
 };
 
@@ -31,14 +31,14 @@ pub const PASSWORDS: [&str; 3] = ["x", "y", ""];
 
 /// A random Auth request. Adds and grants are more frequent than removals, so that users have permissions.
 pub fn random_request(rng: &mut SmallRng) -> Rpc {
-    let name = user(rng).into();
-    let role = role(rng).into();
+    let name = random_user(rng).into();
+    let role = random_role(rng).into();
     match rng.random_range(0..40) {
         0 => AuthEnableRequest {}.into(),
         1 => AuthDisableRequest {}.into(),
         2 => AuthStatusRequest {}.into(),
         3..8 => {
-            let name = user(rng);
+            let name = random_user(rng);
             user_add(rng, name).into()
         }
         8..10 => AuthUserGetRequest { name }.into(),
@@ -52,12 +52,12 @@ pub fn random_request(rng: &mut SmallRng) -> Rpc {
         28 => AuthRoleListRequest {}.into(),
         29 => AuthRoleDeleteRequest { role }.into(),
         30..38 => {
-            let role = self::role(rng);
+            let role = self::random_role(rng);
             grant_permission(rng, role).into()
         }
         _ => {
-            let key = key(rng);
-            let range_end = range_end(rng);
+            let key = random_key(rng);
+            let range_end = random_range_end(rng);
             AuthRoleRevokePermissionRequest {
                 role,
                 key,
@@ -91,7 +91,7 @@ pub fn setup_requests(rng: &mut SmallRng) -> Vec<Rpc> {
     for name in USERS {
         requests.push(user_add(rng, name).into());
         let user = name.into();
-        let role = role(rng).into();
+        let role = random_role(rng).into();
         requests.push(AuthUserGrantRoleRequest { user, role }.into());
     }
     let user = ROOT.into();
@@ -105,7 +105,7 @@ fn one_of(names: &[&'static str], rng: &mut SmallRng) -> &'static str {
 }
 
 /// A random user name. Occasionally it is the empty name, which no user has.
-pub fn user(rng: &mut SmallRng) -> &'static str {
+pub fn random_user(rng: &mut SmallRng) -> &'static str {
     if rng.random_ratio(1, 20) {
         ""
     } else {
@@ -113,7 +113,7 @@ pub fn user(rng: &mut SmallRng) -> &'static str {
     }
 }
 
-fn role(rng: &mut SmallRng) -> &'static str {
+fn random_role(rng: &mut SmallRng) -> &'static str {
     if rng.random_ratio(1, 12) {
         ROOT
     } else {
@@ -122,7 +122,7 @@ fn role(rng: &mut SmallRng) -> &'static str {
 }
 
 /// A random password.
-pub fn password(rng: &mut SmallRng) -> &'static str {
+pub fn random_password(rng: &mut SmallRng) -> &'static str {
     one_of(&PASSWORDS, rng)
 }
 
@@ -131,8 +131,8 @@ fn grant_permission(rng: &mut SmallRng, role: &'static str) -> AuthRoleGrantPerm
         name: role.into(),
         perm: (!rng.random_ratio(1, 20)).then(|| Permission {
             perm_type: rng.random_range(0..3),
-            key: key(rng),
-            range_end: range_end(rng),
+            key: random_key(rng),
+            range_end: random_range_end(rng),
         }),
     }
 }
@@ -141,7 +141,7 @@ fn grant_permission(rng: &mut SmallRng, role: &'static str) -> AuthRoleGrantPerm
 fn user_add(rng: &mut SmallRng, name: &'static str) -> AuthUserAddRequest {
     AuthUserAddRequest {
         name: name.into(),
-        password: password(rng).into(),
+        password: random_password(rng).into(),
         options: rng.random::<bool>().then(|| UserAddOptions {
             no_password: name != ROOT && rng.random_ratio(1, 4),
         }),
@@ -151,8 +151,8 @@ fn user_add(rng: &mut SmallRng, name: &'static str) -> AuthUserAddRequest {
 
 /// Changes a password. Root never gets the empty one, because a user with an empty password cannot log in.
 fn change_password(rng: &mut SmallRng) -> AuthUserChangePasswordRequest {
-    let name = user(rng);
-    let mut password = password(rng);
+    let name = random_user(rng);
+    let mut password = random_password(rng);
     if name == ROOT && password.is_empty() {
         password = PASSWORDS[0];
     }

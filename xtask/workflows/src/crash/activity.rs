@@ -66,8 +66,8 @@ impl Activity {
     }
 
     /// Number of acknowledged writes so far.
-    pub fn acknowledged(&self) -> usize {
-        self.load.acknowledged()
+    pub fn acked_count(&self) -> usize {
+        self.load.acknowledged_count()
     }
 
     /// Stops the clients that write. Watchers keep running until they have received the last revision, and leases are
@@ -80,7 +80,7 @@ impl Activity {
             "{} operations acknowledged, {} attempts without an answer, slowest {:.2} s",
             report.acknowledged_at.len(),
             report.attempts.len() - report.acknowledged_at.len(),
-            report.slowest.as_secs_f64(),
+            report.max_latency.as_secs_f64(),
         );
         Ok(ActivityResults {
             report,

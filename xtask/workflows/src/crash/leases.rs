@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 use crate::{
-    client::{Client, RpcError, block_on, clients, product_client},
+    client::{Client, RpcError, block_on, clients, new_node_client},
     process::eventually,
     workers::Workers,
 };
@@ -48,7 +48,7 @@ pub struct Leases {
 impl Leases {
     /// Grants leases on the current runtime, and renews some of them.
     pub async fn start(endpoints: &[String]) -> Result<Leases> {
-        let node_client_lease = product_client(endpoints, 0)?
+        let node_client_lease = new_node_client(endpoints, 0)?
             .lease(NODE_CLIENT_TTL_SECS)
             .await;
         let node_client_lease = node_client_lease.context("node-client gets no lease")?;
@@ -74,11 +74,11 @@ impl Leases {
 
     /// Waits until every member has the renewed leases and no others.
     pub fn finish(self) -> Result<()> {
-        let abandoned: i64 = block_on(self.abandon_workers.finish())?.iter().sum();
+        let abandoned_count: i64 = block_on(self.abandon_workers.finish())?.iter().sum();
         if self.node_client_lease.is_expired() {
             bail!("node-client has not kept its lease");
         }
-        let renewed: BTreeSet<i64> = (1..=RENEWED_LEASES)
+        let renewed_ids: BTreeSet<i64> = (1..=RENEWED_LEASES)
             .chain([self.node_client_lease.id()])
             .collect();
         for client in &self.clients {
@@ -88,8 +88,8 @@ impl Leases {
                     let leases = block_on(client.call(LeaseLeasesRequest {}))?.leases;
                     let ids: BTreeSet<i64> = leases.iter().map(|lease| lease.id).collect();
                     ensure!(
-                        ids == renewed,
-                        "{} has leases {ids:?}, but {renewed:?} are renewed",
+                        ids == renewed_ids,
+                        "{} has leases {ids:?}, but {renewed_ids:?} are renewed",
                         client.endpoint
                     );
                     Ok(())
@@ -98,7 +98,7 @@ impl Leases {
         }
         let renewals: usize = block_on(self.keep_alive_workers.finish())?.iter().sum();
         println!(
-            "{RENEWED_LEASES} leases survived with {renewals} renewals, and {abandoned} others expired"
+            "{RENEWED_LEASES} leases survived with {renewals} renewals, and {abandoned_count} others expired"
         );
         Ok(())
     }
@@ -128,20 +128,20 @@ async fn keep_alive(clients: Vec<Client>, id: i64, stop: CancellationToken) -> R
 
 /// Grants leases that are never renewed, and returns their number.
 async fn grant_and_abandon(clients: Vec<Client>, stop: CancellationToken) -> i64 {
-    let mut granted = 0;
+    let mut grant_count = 0;
     while stop
         .run_until_cancelled(sleep(ABANDON_INTERVAL))
         .await
         .is_some()
     {
-        granted += 1;
-        let id = RENEWED_LEASES + granted;
+        grant_count += 1;
+        let id = RENEWED_LEASES + grant_count;
         with_failover(&clients, id as usize, |client| {
             grant(client, id, ABANDONED_TTL_SECS)
         })
         .await;
     }
-    granted
+    grant_count
 }
 
 /// Sends a request to each member in turn until one responds.

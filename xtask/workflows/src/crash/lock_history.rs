@@ -49,7 +49,7 @@ pub struct LockResponses {
     /// Revision and value of each acknowledged increment.
     pub increments: Vec<(i64, Count)>,
     /// Number of locks that were released by the expiry of an abandoned lease.
-    pub expired: usize,
+    pub expirations: usize,
     /// Number of locks that `node-client` acquired.
     pub node_client_acquisitions: usize,
 }
@@ -59,12 +59,12 @@ impl LockResponses {
     pub fn check(&self) -> Result<()> {
         let acquisitions = self.acquisitions.len();
         let increments = self.increments.len();
-        let expired = self.expired;
+        let expirations = self.expirations;
         println!(
-            "a lock had {acquisitions} holders in turn, who counted to {increments}; {expired} abandoned their lease, {} used node-client",
+            "a lock had {acquisitions} holders in turn, who counted to {increments}; {expirations} abandoned their lease, {} used node-client",
             self.node_client_acquisitions
         );
-        if acquisitions < HOLDERS_MIN || expired == 0 || self.node_client_acquisitions == 0 {
+        if acquisitions < HOLDERS_MIN || expirations == 0 || self.node_client_acquisitions == 0 {
             bail!("less than {HOLDERS_MIN} holders, no abandoned lease, or none with node-client");
         }
         Ok(())

@@ -26,7 +26,7 @@ use super::{
     lock_history::{COUNTER, Count, LOCK, LockResponses},
 };
 use crate::{
-    client::{Client, RpcError, clients, product_client},
+    client::{Client, RpcError, clients, new_node_client},
     workers::Workers,
 };
 
@@ -62,7 +62,7 @@ impl Locks {
             workers.spawn(compete(clients(endpoints)?, id, workers.stop_token()).map(Ok));
         }
         for first_member in 0..NODE_CLIENTS {
-            let client = product_client(endpoints, first_member)?;
+            let client = new_node_client(endpoints, first_member)?;
             let members = clients(endpoints)?;
             workers.spawn(compete_with_node_client(client, members, workers.stop_token()).map(Ok));
         }
@@ -76,7 +76,7 @@ impl Locks {
         for client_responses in results.await? {
             responses.acquisitions.extend(client_responses.acquisitions);
             responses.increments.extend(client_responses.increments);
-            responses.expired += client_responses.expired;
+            responses.expirations += client_responses.expirations;
             responses.node_client_acquisitions += client_responses.node_client_acquisitions;
         }
         Ok(responses)
@@ -111,7 +111,7 @@ async fn compete(clients: Vec<Client>, id: i64, stop: CancellationToken) -> Lock
                     result => break result,
                 }
             };
-            responses.expired += usize::from(result.is_ok());
+            responses.expirations += usize::from(result.is_ok());
         }
         // The lock key is deleted with the lease. A write that is still pending then fails.
         with_failover(&clients, first_member, |client| client.revoke(lease)).await;
@@ -196,8 +196,8 @@ async fn increment(
         number: last + 1,
         key: key.clone(),
     };
-    let exists = request::compare(key, CompareResult::NotEqual, TargetUnion::CreateRevision(0));
-    let request = request::txn_if(exists, put(COUNTER, count.encode()));
+    let key_exists = request::compare(key, CompareResult::NotEqual, TargetUnion::CreateRevision(0));
+    let request = request::txn_if(key_exists, put(COUNTER, count.encode()));
     let response = client.call(request).await?;
     if response.succeeded {
         let revision = response.header.unwrap_or_default().revision;

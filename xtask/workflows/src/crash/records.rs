@@ -25,17 +25,17 @@ const GENERATED_RECORDS: usize = 300;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The records of dpkg's status database by package, or generated ones.
-pub fn records() -> Vec<RepeatedKey> {
+pub fn load_records() -> Vec<RepeatedKey> {
     let status = workspace::read(Path::new("/var/lib/dpkg/status"));
-    let installed = parse(&status.unwrap_or_default());
-    if !installed.is_empty() {
-        return installed;
+    let dpkg_records = parse(&status.unwrap_or_default());
+    if !dpkg_records.is_empty() {
+        return dpkg_records;
     }
-    let generated = (0..GENERATED_RECORDS).map(|index| {
+    let generated_records = (0..GENERATED_RECORDS).map(|index| {
         let record = format!("Package: package-{index}\n{}", "Depends: a\n".repeat(index));
         RepeatedKey::new(format!("dpkg/package-{index}"), record)
     });
-    generated.collect()
+    generated_records.collect()
 }
 
 /// One record per package and architecture. If a package is listed twice, the last entry wins.
@@ -67,7 +67,7 @@ pub fn put_all(
             record.attempts += 1;
             match put(record, endpoint, etcdctl) {
                 Ok(revision) => {
-                    record.acknowledged.push(revision);
+                    record.acknowledged_revisions.push(revision);
                     break;
                 }
                 Err(error) if Instant::now() > deadline => {

@@ -19,7 +19,7 @@ use testkit::request;
 use tokio::{sync::mpsc, task::JoinSet, time::timeout};
 
 use crate::{
-    client::{Client, clients, product_client},
+    client::{Client, clients, new_node_client},
     history::revision,
     watch_stream::{WatchStream, is_delete},
 };
@@ -74,7 +74,7 @@ impl Watchers {
                 last_revision.clone(),
                 new_guard(),
             ));
-            let client = product_client(endpoints, first_member)?;
+            let client = new_node_client(endpoints, first_member)?;
             tasks.spawn(watch_with_node_client(
                 client,
                 last_revision.clone(),
@@ -184,15 +184,22 @@ fn record_events(summary: &mut EventSummary, response: &WatchResponse) -> Result
         bail!("the watch was ended: {response:?}");
     }
     for events in response.events.chunk_by(|a, b| revision(a) == revision(b)) {
-        let next = revision(&events[0]);
-        if next != summary.revision + 1 {
-            bail!("revision {next} came after {}", summary.revision);
+        let next_revision = revision(&events[0]);
+        if next_revision != summary.revision + 1 {
+            bail!("revision {next_revision} came after {}", summary.revision);
         }
-        summary.revision = next;
+        summary.revision = next_revision;
         for event in events {
             let kv = event.kv.clone().unwrap_or_default();
             let mut hasher = DefaultHasher::new();
-            (summary.hash, next, is_delete(event), &kv.key, &kv.value).hash(&mut hasher);
+            (
+                summary.hash,
+                next_revision,
+                is_delete(event),
+                &kv.key,
+                &kv.value,
+            )
+                .hash(&mut hasher);
             summary.hash = hasher.finish();
             summary.events += 1;
         }

@@ -90,7 +90,7 @@ impl Architecture {
             "-Clink-arg=-Wl,--wrap=_Unwind_FindEnclosingFunction".into(),
             // Lets the system load the binary at a random address (ASLR).
             "-Clink-arg=-pie".into(),
-            // This linker would also strip the function names that profiles and backtraces show.
+            // With this linker, stripping would also remove the function names that profiles and backtraces show.
             "-Cstrip=none".into(),
         ];
         if let Some(profile) = profile {
@@ -132,27 +132,27 @@ impl Architecture {
             ),
             ("zig-compiler-rt", "MIT", "../LICENSE"),
         ];
-        let part =
+        let to_component =
             |(name, licence, file)| Component::library(name, licence, zig.join::<&str>(file));
-        let parts = libraries.map(part).into_iter().chain(extra);
-        sbom::write(dir, Some(&self.target()), parts.collect())
+        let components = libraries.map(to_component).into_iter().chain(extra);
+        sbom::write(dir, Some(&self.target()), components.collect())
     }
 
     /// The directory with the sources of the libraries that zig links. The wrapper reveals it only in the header search
     /// path.
     fn zig_lib_dir(&self) -> Result<PathBuf> {
-        let query = format!(
+        let cc_command = format!(
             "cargo-zigbuild zig cc -- -target {}-linux-musl -E -v -x c /dev/null",
             self.name
         );
-        let stderr = workspace::command(&query).output()?.stderr;
+        let stderr = workspace::command(&cc_command).output()?.stderr;
         let stderr = String::from_utf8_lossy(&stderr);
         let mut lib_dirs = stderr
             .lines()
             .filter_map(|line| line.strip_suffix("/libc/include/generic-musl"));
         let lib_dir = lib_dirs
             .next_back()
-            .with_context(|| format!("`{query}` names no headers of musl"))?;
+            .with_context(|| format!("`{cc_command}` names no headers of musl"))?;
         Ok(workspace::root().join(lib_dir.trim()))
     }
 }

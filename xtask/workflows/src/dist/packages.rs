@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_unit_does_not_start_empty_if_the_other_packages_data_dir_exists() {
+    fn systemd_unit_does_not_start_empty_if_another_packages_data_dir_exists() {
         let unit = workspace::root().join(DIST_DIR).join("node-bin.service");
         // Join continuation lines, as systemd does.
         let unit = workspace::read(&unit).unwrap().replace("\\\n", " ");

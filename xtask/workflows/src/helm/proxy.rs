@@ -35,14 +35,15 @@ impl Proxy {
             let ready = Pod::parse(&namespace.get(&pod)?).ready_since;
             ready.map_err(|reason| anyhow!("{pod} {reason}"))
         })?;
-        let forward = format!("port-forward {pod} --address=127.0.0.1 :{PORT}");
-        let mut forwarding = BackgroundProcess::start(&mut namespace.kubectl_command(&forward))?;
+        let port_forward_args = format!("port-forward {pod} --address=127.0.0.1 :{PORT}");
+        let mut forwarding =
+            BackgroundProcess::start(&mut namespace.kubectl_command(&port_forward_args))?;
         let line = forwarding
             .read_line()
             .context("check that the cluster allows `kubectl port-forward`")?;
         let address = line.split(' ').find(|word| word.starts_with("127.0.0.1:"));
-        let address =
-            address.with_context(|| format!("`kubectl {forward}` printed no address: {line}"))?;
+        let address = address
+            .with_context(|| format!("`kubectl {port_forward_args}` printed no address: {line}"))?;
         Ok(Proxy {
             client: Client::with_timeout(address, REQUEST_TIMEOUT)?,
             _forwarding: forwarding,

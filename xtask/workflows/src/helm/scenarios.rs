@@ -155,7 +155,7 @@ pub fn restore(namespace: &Namespace, artifacts: &Artifacts) -> Result<()> {
     release.report("checking that the pods wait for the snapshot");
     check_pods_wait(&release)?;
 
-    let saved = source_workload.verify(&source)?;
+    let source_state = source_workload.verify(&source)?;
     drop(source_workload);
     let first_pod = &release.pod_names()[0];
     release.report(format!("saving a snapshot onto the volume of {first_pod}"));
@@ -164,10 +164,10 @@ pub fn restore(namespace: &Namespace, artifacts: &Artifacts) -> Result<()> {
         source.name
     );
     namespace.kubectl(&save_command)?;
-    workload.restored_keys = saved.keys;
-    let restored = workload.verify(&release)?;
+    workload.restored_keys = source_state.keys;
+    let restored_state = workload.verify(&release)?;
     ensure!(
-        restored.membership.cluster_id != saved.membership.cluster_id,
+        restored_state.membership.cluster_id != source_state.membership.cluster_id,
         "the restored cluster has the ID of its source"
     );
     check_password_required(&workload)?;

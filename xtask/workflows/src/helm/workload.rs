@@ -56,10 +56,10 @@ impl Workload {
         let membership = release.wait(|| check_converged(release))?;
         let now = Instant::now();
         let id = membership.cluster_id;
-        let original = *self.cluster_id.get_or_insert(id);
+        let original_id = *self.cluster_id.get_or_insert(id);
         ensure!(
-            id == original,
-            "the cluster ID changed from {original:x} to {id:x}"
+            id == original_id,
+            "the cluster ID changed from {original_id:x} to {id:x}"
         );
 
         let mut keys = release.wait(|| self.writer.keys_if_writing_since(now))?;
@@ -103,10 +103,10 @@ fn check_converged(release: &Release) -> Result<Membership> {
     ensure!(names == pods, "the members are {}", names.join(", "));
     ensure!(membership.learners == 0, "a member is still a learner");
     for pod in &pods[1..] {
-        let other = release.membership(pod)?;
+        let pod_membership = release.membership(pod)?;
         ensure!(
-            other == membership,
-            "{pod} reports {other:x?} instead of {membership:x?}"
+            pod_membership == membership,
+            "{pod} reports {pod_membership:x?} instead of {membership:x?}"
         );
     }
     Ok(membership)

@@ -205,12 +205,18 @@ fn check_restore(
     saved_hash: HashKv,
 ) -> Result<()> {
     let mut bumped_hashes = Vec::new();
-    for (first, second) in [(&toolsets[0], &toolsets[1]), (&toolsets[1], &toolsets[0])] {
-        let hash = restore(first, second, restorer, file, &[])?;
-        expect_hash(hash, saved_hash, &format!("started by {}", first.name))?;
+    for (first_server, second_server) in
+        [(&toolsets[0], &toolsets[1]), (&toolsets[1], &toolsets[0])]
+    {
+        let hash = restore(first_server, second_server, restorer, file, &[])?;
+        expect_hash(
+            hash,
+            saved_hash,
+            &format!("started by {}", first_server.name),
+        )?;
         bumped_hashes.push(restore(
-            first,
-            second,
+            first_server,
+            second_server,
             restorer,
             file,
             &BUMP_REVISION_FLAGS,

@@ -21,7 +21,7 @@ use crate::{
 };
 
 const PUTS: usize = 200;
-const DEADLINE: Duration = Duration::from_secs(60);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn continuous_backup(server: &Path, first_release: &GoEtcd) -> Result<()> {
     let dir = crate::tempdir()?;
@@ -54,7 +54,7 @@ pub(super) fn continuous_backup(server: &Path, first_release: &GoEtcd) -> Result
             let expected = block_on(client.hash_kv(0))?;
             // The node-bin member announces 3.6, so the cluster version stays at 3.6.
             let version = if id == 1 { "3.5" } else { "3.6" };
-            eventually(DEADLINE, || {
+            eventually(VERSION_TIMEOUT, || {
                 let response =
                     http_client::get(&format!("{}/version", cluster.members[0].client_url))?;
                 ensure!(

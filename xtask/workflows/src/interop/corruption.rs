@@ -41,10 +41,13 @@ const DETECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Runs each corruption check with a node-bin leader and with an etcd leader.
 pub(super) fn corruption(server: &Path, etcd: &GoEtcd) -> Result<()> {
     for flags in CORRUPTION_CHECK_FLAGS {
-        for (leader, corrupt) in [(0, ETCD_INDEX), (ETCD_INDEX, 1)] {
-            println!("{}: n{leader} compares, n{corrupt} differs", flags[0]);
+        for (leader, corrupt_member) in [(0, ETCD_INDEX), (ETCD_INDEX, 1)] {
+            println!(
+                "{}: n{leader} compares, n{corrupt_member} differs",
+                flags[0]
+            );
             mixed_cluster(server, etcd, flags)?
-                .run(|cluster| check_corruption_is_detected(cluster, leader, corrupt))?;
+                .run(|cluster| check_corruption_is_detected(cluster, leader, corrupt_member))?;
         }
     }
     Ok(())
@@ -53,31 +56,33 @@ pub(super) fn corruption(server: &Path, etcd: &GoEtcd) -> Result<()> {
 fn check_corruption_is_detected(
     cluster: &mut Cluster,
     leader: usize,
-    corrupt: usize,
+    corrupt_member: usize,
 ) -> Result<()> {
     move_leader(cluster, leader)?;
     let clients = clients(&cluster.endpoints())?;
     let revision = block_on(clients[leader].put("key", "as it was written"))?;
     wait_for_same_revision(&clients)?;
-    let status = block_on(clients[corrupt].call(StatusRequest {}))?;
+    let status = block_on(clients[corrupt_member].call(StatusRequest {}))?;
     let id = status.header.unwrap_or_default().member_id;
-    cluster.members[corrupt].terminate()?;
-    let database = cluster.members[corrupt].data_dir.join("member/snap/db");
+    cluster.members[corrupt_member].terminate()?;
+    let database = cluster.members[corrupt_member]
+        .data_dir
+        .join("member/snap/db");
     corrupt_value(&database, revision)
         .with_context(|| format!("cannot change {}", database.display()))?;
-    cluster.start(corrupt)?;
+    cluster.start(corrupt_member)?;
     let alarmed_id = wait_for_corrupt_alarm(&clients[leader], revision)?;
     if alarmed_id != id {
         bail!("{id:x} differs, and {alarmed_id:x} has the alarm");
     }
-    let member = &mut cluster.members[corrupt];
+    let member = &mut cluster.members[corrupt_member];
     member.terminate()?;
     member
         .extra_flags
         .retain(|flag| !flag.starts_with("--feature-gates"));
     member.extra_flags.push(INITIAL_CHECK_FLAG.into());
-    cluster.start(corrupt)?;
-    expect_startup_failure(cluster, corrupt)
+    cluster.start(corrupt_member)?;
+    expect_startup_failure(cluster, corrupt_member)
 }
 
 /// Changes the value of the key that was created at `revision`, in the database of a stopped member.
@@ -126,7 +131,7 @@ fn expect_startup_failure(cluster: &mut Cluster, index: usize) -> Result<()> {
         false => Ok(()),
     })?;
     ensure!(
-        workspace::read(&member.log)?.contains(REASON),
+        workspace::read(&member.log_path)?.contains(REASON),
         "n{index} ended for another reason\n{}",
         member.log_tail()
     );

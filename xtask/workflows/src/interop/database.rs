@@ -1,6 +1,7 @@
-//! Our storage engine and bbolt take turns modifying one database file. Each must read the rows that the other wrote.
+//! node-bin's storage engine and bbolt take turns modifying one database file. Each must read the rows that the other
+//! wrote.
 //!
-//! bbolt's consistency check runs after each of its commits, and ours whenever it opens the file.
+//! bbolt runs its consistency check after each of its commits, and node-bin's engine whenever it opens the file.
 
 pub(super) mod sizes;
 
@@ -17,13 +18,13 @@ use crate::{
 
 /// Number of rounds. Each engine modifies the file once per round.
 const ROUNDS: u64 = 60;
-/// Number of commits that our engine makes per round.
+/// Number of commits that node-bin's engine makes per round.
 const COMMITS: usize = 12;
 /// Memory for the page cache, in bytes.
 const CACHE_BYTES: usize = 1 << 20;
 const VALUE_BYTES_MAX: usize = 30_000;
 
-pub(super) fn alternate(_: &Path, _: &GoEtcd) -> Result<()> {
+pub(super) fn alternate_engines(_: &Path, _: &GoEtcd) -> Result<()> {
     let bbolt_tool = go_etcd::build_peer("bolt")?;
     let dir = crate::tempdir()?;
     let path = dir.path().join("db");
@@ -58,8 +59,8 @@ fn commit_random_changes(path: &Path, round: u64) -> Result<String, BoltError> {
             keys.push(key.to_vec());
             ControlFlow::Continue(())
         })?;
-        let last = keys.last().and_then(|key| key.first_chunk().copied());
-        let next = last.map_or(1, |key| u64::from_be_bytes(key) + 1);
+        let last_key = keys.last().and_then(|key| key.first_chunk().copied());
+        let next_key = last_key.map_or(1, |key| u64::from_be_bytes(key) + 1);
         let mut rows: BTreeMap<Vec<u8>, Option<Vec<u8>>> = BTreeMap::new();
         let delete_ratio = rng.random_range(0.0..0.5);
         rows.extend(
@@ -67,7 +68,7 @@ fn commit_random_changes(path: &Path, round: u64) -> Result<String, BoltError> {
                 .filter(|_| rng.random_bool(delete_ratio))
                 .map(|key| (key, None)),
         );
-        for key in next..next + rng.random_range(0..200) {
+        for key in next_key..next_key + rng.random_range(0..200) {
             let is_long = rng.random_ratio(1, 40);
             let len = rng.random_range(0..if is_long { VALUE_BYTES_MAX } else { 300 });
             rows.insert(key.to_be_bytes().to_vec(), Some(vec![key as u8; len]));

@@ -44,7 +44,7 @@ pub(super) struct Contents {
 }
 
 /// Alternates between etcd and node-bin on one directory, and compares the data after each swap.
-pub(super) fn alternate(server: &Path, etcd: &GoEtcd) -> Result<()> {
+pub(super) fn alternate_servers(server: &Path, etcd: &GoEtcd) -> Result<()> {
     Cluster::new(&[&etcd.etcd], &["--snapshot-count=100"])?.run(|cluster| {
         let url = cluster.members[0].client_url.clone();
         block_on(async {
@@ -68,7 +68,8 @@ pub(super) fn alternate(server: &Path, etcd: &GoEtcd) -> Result<()> {
                 if round % 2 == 1 { server } else { &etcd.etcd },
                 etcd,
             );
-            // Do not wait for health: the alarm makes the member unhealthy. A login shows that it serves.
+            // Do not wait for the health check, because the alarm makes the member unhealthy. A successful login shows
+            // that it is serving.
             cluster.start(0)?;
             let actual = block_on(read_contents(&url))?;
             if actual != expected {

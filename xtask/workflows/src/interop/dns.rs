@@ -70,7 +70,7 @@ fn build_lookup_tool() -> Result<PathBuf> {
 }
 
 /// Two node-bin members and an etcd member form a cluster only if all read the same records and compute the same IDs.
-/// The hosts file is stale, the first name server is down, and the third must never be asked.
+/// The hosts file is stale, the first name server is down, and the third must never be queried.
 fn form_cluster(server: &Path, etcd: &GoEtcd, servers: &NameServers) -> Result<()> {
     let mut cluster = mixed_cluster(server, etcd, FLAGS)?;
     for member in &mut cluster.members {

@@ -25,12 +25,12 @@ const TARGET_RELEASE: &str = "3.5.35";
 /// The leader checks every second whether all members have been downgraded.
 const FLAGS: &[&str] = &["--experimental-downgrade-check-time=1s"];
 /// Timeout for the leader and all members to notice a change. They check every four seconds.
-const DEADLINE: Duration = Duration::from_secs(20);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of puts between two changes.
 const PUTS: usize = 50;
 
 pub(super) fn downgrade(server: &Path, etcd: &GoEtcd) -> Result<()> {
-    let Some(older) = workspace::or_skip(GoEtcd::obtain(TARGET_RELEASE))? else {
+    let Some(older_etcd) = workspace::or_skip(GoEtcd::obtain(TARGET_RELEASE))? else {
         return Ok(());
     };
     let runtime = Handle::current();
@@ -39,14 +39,14 @@ pub(super) fn downgrade(server: &Path, etcd: &GoEtcd) -> Result<()> {
         mixed_cluster(server, etcd, FLAGS)?.run(scenario)
     };
     let run_with_leader = |leader| {
-        on_cluster(&|cluster| downgrade_and_upgrade(cluster, server, etcd, &older, leader))
+        on_cluster(&|cluster| downgrade_and_upgrade(cluster, server, etcd, &older_etcd, leader))
     };
     // The scenarios mostly wait, so they run concurrently.
     thread::scope(|scope| {
         let scenarios = [
             scope.spawn(|| run_with_leader(0)),
             scope.spawn(|| run_with_leader(ETCD_INDEX)),
-            scope.spawn(|| on_cluster(&|cluster| premature_downgrade(cluster, etcd, &older))),
+            scope.spawn(|| on_cluster(&|cluster| premature_downgrade(cluster, etcd, &older_etcd))),
         ];
         let mut results = scenarios.into_iter().map(ScopedJoinHandle::join);
         results.try_for_each(|result| result.ok().context("a scenario panicked")?)
@@ -59,7 +59,7 @@ fn downgrade_and_upgrade(
     cluster: &mut Cluster,
     server: &Path,
     etcd: &GoEtcd,
-    older: &GoEtcd,
+    older_etcd: &GoEtcd,
     leader: usize,
 ) -> Result<()> {
     wait_for_version(cluster, "3.6.0")?;
@@ -69,14 +69,14 @@ fn downgrade_and_upgrade(
     for index in 0..cluster.members.len() {
         wait_for_log_line(&cluster.members[index], "The server is ready to downgrade")?;
     }
-    // The leader goes first, because it must still lead after the last one.
+    // Downgrade the leader first, because it must still be the leader after the last member is downgraded.
     let mut order = [0, 1, ETCD_INDEX];
     order.sort_by_key(|index| *index != leader);
     for index in order {
-        let binary = if index == 0 { server } else { &older.etcd };
-        // Nothing may depend on a clean stop.
+        let binary = if index == 0 { server } else { &older_etcd.etcd };
+        // Kill the member, because the downgrade must not depend on a clean shutdown.
         cluster.members[index].kill();
-        replace_binary(&mut cluster.members[index], binary, older);
+        replace_binary(&mut cluster.members[index], binary, older_etcd);
         cluster.start(index)?;
         cluster.wait_healthy()?;
         move_leader(cluster, leader)?;
@@ -109,15 +109,19 @@ fn downgrade_and_upgrade(
 }
 
 /// Downgrades the etcd member too early: the cluster version is still 3.6, because another member is down.
-fn premature_downgrade(cluster: &mut Cluster, etcd: &GoEtcd, older: &GoEtcd) -> Result<()> {
+fn premature_downgrade(cluster: &mut Cluster, etcd: &GoEtcd, older_etcd: &GoEtcd) -> Result<()> {
     wait_for_version(cluster, "3.6.0")?;
     cluster.members[1].terminate()?;
     enable_downgrade(cluster, etcd, 0)?;
     cluster.members[ETCD_INDEX].terminate()?;
     cluster.start(1)?;
     cluster.wait_healthy()?;
-    // Only now, because a leader of 3.5 would lower the cluster version.
-    replace_binary(&mut cluster.members[ETCD_INDEX], &older.etcd, older);
+    // Start etcd 3.5 only now, because as the leader it would lower the cluster version.
+    replace_binary(
+        &mut cluster.members[ETCD_INDEX],
+        &older_etcd.etcd,
+        older_etcd,
+    );
     cluster.start_all()?;
     let rejection = "Cannot downgrade from minimal-server-version to downgrade-target";
     let leader = cluster.leader()?;
@@ -171,7 +175,7 @@ fn wait_until_downgrade_disabled(cluster: &Cluster) -> Result<()> {
 
 fn wait_for_all_responses(cluster: &Cluster, path: &str, expected: &str) -> Result<()> {
     for member in &cluster.members {
-        eventually(DEADLINE, || {
+        eventually(CHANGE_TIMEOUT, || {
             let response = http_client::get(&format!("{}{path}", member.peer_url))?;
             ensure!(
                 response.contains(expected),
@@ -185,8 +189,8 @@ fn wait_for_all_responses(cluster: &Cluster, path: &str, expected: &str) -> Resu
 }
 
 fn wait_for_log_line(member: &Member, line: &str) -> Result<()> {
-    eventually(DEADLINE, || {
-        let log = workspace::read(&member.log)?;
+    eventually(CHANGE_TIMEOUT, || {
+        let log = workspace::read(&member.log_path)?;
         ensure!(log.contains(line), "{} does not log {line:?}", member.name);
         Ok(())
     })

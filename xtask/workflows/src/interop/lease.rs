@@ -37,11 +37,11 @@ fn scenario(cluster: &mut Cluster, etcdctl: &Path) -> Result<()> {
     let mut members: Vec<Etcdctl> = endpoints
         .map(|endpoint| Etcdctl::new(etcdctl, vec![endpoint]))
         .collect();
-    let survivor = grant(&mut members[ETCD_INDEX], LONG_TTL, "survivor")?;
+    let long_lived_lease = grant(&mut members[ETCD_INDEX], LONG_TTL, "survivor")?;
     for (leader, name) in [(0, "a member of ours"), (ETCD_INDEX, "Go's")] {
         move_leader(cluster, leader)?;
         for member in &mut members {
-            check_keep_alive(member, &survivor, "survivor")?;
+            check_keep_alive(member, &long_lived_lease, "survivor")?;
         }
         check_lease_rpcs(&mut members)?;
         check_only_unrenewed_lease_expires(&mut members)?;

@@ -272,7 +272,7 @@ fn rejected_handshakes(cluster: &Cluster) -> f64 {
 
 /// Number of TLS reloads in the rotated member's log.
 fn reload_count(cluster: &Cluster) -> Result<usize> {
-    let log = workspace::read(&cluster.members[ROTATED_INDEX].log)?;
+    let log = workspace::read(&cluster.members[ROTATED_INDEX].log_path)?;
     Ok(log.matches("reloaded changed TLS files").count())
 }
 
@@ -290,15 +290,19 @@ pub fn exchange_wals(server: &Path, etcd: &GoEtcd) -> Result<()> {
     Ok(())
 }
 
-/// Writes to a member running `from` (a binary and its flags), stops it, and starts `onto` on a copy of only its WAL.
-fn check_starts_on_wal(from: (&Path, &[&str]), onto: (&Path, &[&str])) -> Result<()> {
-    Cluster::new(&[from.0], from.1)?.run(|source| {
+/// Writes to a member running `source_server` (a binary and its flags), stops it, and starts `target_server` on a copy
+/// of only its WAL.
+fn check_starts_on_wal(
+    source_server: (&Path, &[&str]),
+    target_server: (&Path, &[&str]),
+) -> Result<()> {
+    Cluster::new(&[source_server.0], source_server.1)?.run(|source| {
         put(source, 0, "disk", PUTS)?;
         let expected = revision_and_hash(source)?;
         // SIGTERM, not SIGKILL: etcd drops entries that the WAL does not mark as committed, and it writes the commit
         // index late.
         source.members[0].terminate()?;
-        let target = Cluster::new(&[onto.0], onto.1)?;
+        let target = Cluster::new(&[target_server.0], target_server.1)?;
         let [from, to] =
             [&*source, &target].map(|cluster| cluster.members[0].data_dir.join("member"));
         workspace::create_dir(&to)?;

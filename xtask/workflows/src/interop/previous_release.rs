@@ -40,7 +40,7 @@ pub fn previous_release(server: &Path, etcd: &GoEtcd) -> Result<()> {
     })
 }
 
-/// Builds the server of the release from the history of this repository, once and without optimisation.
+/// Builds the previous release's server from this repository's history, without optimisation. The binary is cached.
 fn build_release() -> Result<PathBuf> {
     let dir = workspace::target_subdir(&format!("earlier/{RELEASE_COMMIT}"))?;
     let binary = dir.join("bin/node-bin");
@@ -49,8 +49,8 @@ fn build_release() -> Result<PathBuf> {
         let source = crate::tempdir()?;
         let mut clone = workspace::command("git clone --quiet --shared --no-checkout .");
         workspace::run(clone.arg(source.path()))?;
-        let mut check_out = workspace::command(&format!("git checkout --quiet {RELEASE_COMMIT}"));
-        workspace::run(check_out.current_dir(source.path()))?;
+        let mut checkout = workspace::command(&format!("git checkout --quiet {RELEASE_COMMIT}"));
+        workspace::run(checkout.current_dir(source.path()))?;
         let mut install = workspace::cargo("install --debug --locked --path node-bin --root");
         // With a shared target directory, the build would overwrite the current server.
         install.arg(&dir).env_remove("CARGO_TARGET_DIR");

@@ -14,7 +14,7 @@ use crate::{
 };
 
 const FLAGS: &[&str] = &["--snapshot-count=50", "--snapshot-catchup-entries=10"];
-const DEADLINE: Duration = Duration::from_secs(60);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// For each member, the proxy's address and the member's real address.
 type Routes = [(String, String)];
@@ -76,7 +76,7 @@ fn check_leaders_and_snapshots(cluster: &mut Cluster) -> Result<()> {
         }
         cluster.start(follower)?;
         cluster.wait_healthy()?;
-        eventually(DEADLINE, || {
+        eventually(SNAPSHOT_TIMEOUT, || {
             let received =
                 cluster.members[follower].metric("etcd_network_snapshot_receive_success");
             ensure!(received >= Some(1.0), "member {follower} got no snapshot");

@@ -26,20 +26,24 @@ const STALL_DURATION: Duration = Duration::from_secs(8);
 
 /// Interrupts the installation with each server, and finishes it with the other.
 pub(super) fn interrupted_install(server: &Path, etcd: &GoEtcd) -> Result<()> {
-    for (first, second, server_name) in
+    for (first_binary, second_binary, server_name) in
         [(&*etcd.etcd, server, "Go's"), (server, &*etcd.etcd, "ours")]
     {
         println!("an installation that {server_name} began");
-        let mut cluster = Cluster::new(&[first; MEMBERS], &snapshot_flags(etcd))?;
+        let mut cluster = Cluster::new(&[first_binary; MEMBERS], &snapshot_flags(etcd))?;
         for member in &mut cluster.members {
-            replace_binary(member, first, etcd);
+            replace_binary(member, first_binary, etcd);
         }
-        cluster.run(|cluster| interrupt_and_finish_install(second, cluster, etcd))?;
+        cluster.run(|cluster| interrupt_and_finish_install(second_binary, cluster, etcd))?;
     }
     Ok(())
 }
 
-fn interrupt_and_finish_install(second: &Path, cluster: &mut Cluster, etcd: &GoEtcd) -> Result<()> {
+fn interrupt_and_finish_install(
+    second_binary: &Path,
+    cluster: &mut Cluster,
+    etcd: &GoEtcd,
+) -> Result<()> {
     move_leader(cluster, 0)?;
     let url = cluster.members[0].client_url.clone();
     put_many(&url, "before", 10)?;
@@ -68,7 +72,7 @@ fn interrupt_and_finish_install(second: &Path, cluster: &mut Cluster, etcd: &GoE
         fs::remove_dir_all(&database).and_then(|()| fs::rename(&backup_path, &database));
     restore_result.with_context(|| format!("cannot restore {}", database.display()))?;
 
-    replace_binary(receiver, second, etcd);
+    replace_binary(receiver, second_binary, etcd);
     cluster.start(RECEIVER)?;
     cluster.wait_healthy()?;
     put_many(&url, "afterwards", 10)?;

@@ -23,12 +23,12 @@ pub(super) const MEMBERS: usize = 3;
 pub(super) fn replace_members(server: &Path, etcd: &GoEtcd) -> Result<()> {
     let mut cluster = Cluster::new(&[etcd.etcd.as_path(); MEMBERS], &snapshot_flags(etcd))?;
     share_token_key(&mut cluster)?;
-    cluster.run(|cluster| under_load(cluster, |cluster| replace_all(cluster, server, etcd)))
+    cluster.run(|cluster| run_under_load(cluster, |cluster| replace_all(cluster, server, etcd)))
 }
 
 /// Enables auth and changes the cluster while clients write, watch, lock and renew leases as root. At the end, the data
 /// on all members must match the responses that the clients received.
-pub(super) fn under_load(
+pub(super) fn run_under_load(
     cluster: &mut Cluster,
     change: impl FnOnce(&mut Cluster) -> Result<()>,
 ) -> Result<()> {
@@ -39,7 +39,7 @@ pub(super) fn under_load(
         .iter()
         .map(|url| with_token(url, &root_token))
         .collect();
-    let clients = block_on(Activity::start(
+    let activity = block_on(Activity::start(
         cluster,
         &endpoints,
         WORKERS,
@@ -48,7 +48,7 @@ pub(super) fn under_load(
     ))?;
     let change_result = change(cluster);
     sleep(REPLACEMENT_INTERVAL);
-    let outcome = block_on(clients.finish())?;
+    let outcome = block_on(activity.finish())?;
     change_result?;
     outcome.verify(&endpoints, &[]).map(drop)
 }

@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// Timeout for every wait.
-const DEADLINE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The ids of the two members. They use all 64 bits.
 const LOCAL_ID: MemberId = MemberId(0x5772_99c1_7ddd_c6e8);
 const ETCD_ID: MemberId = MemberId(0xb66b_2921_ec55_2136);
@@ -47,9 +47,9 @@ enum Topology {
     /// Both are peers, with streams in both directions.
     Peers,
     /// etcd's transport is a remote of the local one, which rejects its streams.
-    GoIsRemote,
+    EtcdIsRemote,
     /// The local transport is a remote of etcd's, which rejects its streams.
-    OursIsRemote,
+    NodeBinIsRemote,
 }
 
 /// node-bin's transport and etcd's `rafthttp` exchange every message type, in each topology, with and without TLS.
@@ -58,8 +58,8 @@ pub(super) fn exchange_messages(_: &Path, _: &GoEtcd) -> Result<()> {
     for use_tls in [false, true] {
         for topology in [
             Topology::Peers,
-            Topology::GoIsRemote,
-            Topology::OursIsRemote,
+            Topology::EtcdIsRemote,
+            Topology::NodeBinIsRemote,
         ] {
             let description = format!("{topology:?}, {}", connection_type(use_tls));
             with_temp_dir(|dir| block_on(exchange(&peer_binary, topology, use_tls, dir)))
@@ -137,10 +137,10 @@ async fn exchange(peer_binary: &Path, topology: Topology, use_tls: bool, dir: &P
         .context("messages to ours")?;
     check_same_messages("from Go to ours", &sent, &received, topology)?;
 
-    if topology != Topology::GoIsRemote {
+    if topology != Topology::EtcdIsRemote {
         check_snapshot_to_etcd(&mut local, &mut peer, &peer_dir).await?;
     }
-    if topology != Topology::OursIsRemote {
+    if topology != Topology::NodeBinIsRemote {
         check_snapshot_from_etcd(&mut local, &mut peer, &local_dir).await?;
     }
     peer.stop()?;
@@ -155,17 +155,17 @@ async fn connect_peers(
 ) -> Result<()> {
     let peer_urls = [peer.url.clone()];
     let url = local.url.clone();
-    if topology == Topology::GoIsRemote {
+    if topology == Topology::EtcdIsRemote {
         local.transport.add_remote(ETCD_ID, &peer_urls)
     } else {
         local.transport.add_peer(ETCD_ID, &peer_urls)
     }?;
-    if topology == Topology::OursIsRemote {
+    if topology == Topology::NodeBinIsRemote {
         peer.add("add_remote", LOCAL_ID, &url)?;
         peer.wait_for_response("/raft/stream/", 404)
     } else {
         peer.add("add_peer", LOCAL_ID, &url)?;
-        if topology == Topology::GoIsRemote {
+        if topology == Topology::EtcdIsRemote {
             return Ok(());
         }
         peer.wait_for_response("/raft/stream/msgapp/", 200)?;
@@ -213,16 +213,16 @@ async fn check_snapshot_to_etcd(
     dir: &Path,
 ) -> Result<()> {
     let message = sample_messages::snapshot(LOCAL_ID.0, ETCD_ID.0, 101);
-    let (done, accepted) = oneshot::channel();
+    let (done_tx, done_rx) = oneshot::channel();
     local.transport.send_snapshot(OutgoingSnapshot {
         message: message.clone(),
         source: Box::new(PatternSource { offset: 0 }),
-        done: Some(done),
+        done: Some(done_tx),
     });
     if peer.recv_messages(1)? != [message] {
         bail!("Go received a different snapshot message");
     }
-    let accepted = tokio::time::timeout(DEADLINE, accepted).await;
+    let accepted = tokio::time::timeout(WAIT_TIMEOUT, done_rx).await;
     if accepted != Ok(Ok(true)) {
         bail!("our snapshot to Go ended with {accepted:?}");
     }

@@ -11,7 +11,7 @@ use kvstore::pb::etcdserverpb::{AuthDisableRequest, Member, alarm_request::Alarm
 
 use super::{
     directory::{self, Contents, authenticated_client, nospace_alarm_request, replace_binary},
-    swap::{MEMBERS, REPLACEMENT_INTERVAL, under_load},
+    swap::{MEMBERS, REPLACEMENT_INTERVAL, run_under_load},
 };
 use crate::{
     client::{block_on, clients},
@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// The member that is replaced last, while an alarm is active.
-const LAST: usize = MEMBERS - 1;
+const LAST_INDEX: usize = MEMBERS - 1;
 /// Number of puts through each new leader.
 const PUTS: usize = 50;
 /// ID of the lease granted in the last step. The workload's clients use lower IDs.
@@ -45,7 +45,7 @@ fn rolling_upgrade(cluster: &mut Cluster, server: &Path, etcd: &GoEtcd) -> Resul
     }
     println!("two members were learners and are promoted");
 
-    under_load(cluster, |cluster| {
+    run_under_load(cluster, |cluster| {
         // The second pass restarts the node-bin members while the last etcd member is still running.
         for index in [0, 1, 0, 1] {
             sleep(REPLACEMENT_INTERVAL);
@@ -63,9 +63,9 @@ fn rolling_upgrade(cluster: &mut Cluster, server: &Path, etcd: &GoEtcd) -> Resul
 
     // The alarm blocks writes, so this comes after the load.
     let urls = cluster.endpoints();
-    let expected = block_on(directory::run_workload(&urls[LAST], LEASE_ID))?;
-    cluster.members[LAST].terminate()?;
-    upgrade_member(cluster, LAST, server, etcd)?;
+    let expected = block_on(directory::run_workload(&urls[LAST_INDEX], LEASE_ID))?;
+    cluster.members[LAST_INDEX].terminate()?;
+    upgrade_member(cluster, LAST_INDEX, server, etcd)?;
     for (index, url) in urls.iter().enumerate() {
         let actual = block_on(directory::read_contents(url))?;
         check_contents(&actual, &expected).with_context(|| format!("member {index}"))?;

@@ -70,7 +70,7 @@ type Responses = BTreeMap<i64, Vec<String>>;
 async fn run(endpoint: &str, case: &Case) -> Result<Responses> {
     let client = Client::lazy(endpoint)?;
     // Each case starts with a new revision, so compactions of earlier cases do not matter.
-    let base = client.put("case", case.name).await?;
+    let base_revision = client.put("case", case.name).await?;
     let mut stream = WatchStream::open(&client);
     let mut responses = Responses::new();
     for step in (case.steps)() {
@@ -79,12 +79,12 @@ async fn run(endpoint: &str, case: &Case) -> Result<Responses> {
                 client.call(request::txn(operations)).await?;
             }
             Step::Compact(revision) => {
-                let revision = base + revision;
+                let revision = base_revision + revision;
                 client.call(request::physical_compaction(revision)).await?;
             }
             Step::Create(mut request) => {
                 if request.start_revision > 0 {
-                    request.start_revision += base;
+                    request.start_revision += base_revision;
                 }
                 stream.create(request).await?;
             }
@@ -92,7 +92,8 @@ async fn run(endpoint: &str, case: &Case) -> Result<Responses> {
             Step::RequestProgress => stream.request_progress().await?,
             Step::Await(mut count) => {
                 while count > 0 {
-                    let received = record_response(&mut responses, &stream.next().await?, base);
+                    let received =
+                        record_response(&mut responses, &stream.next().await?, base_revision);
                     count = count
                         .checked_sub(received)
                         .context("more responses than expected")?;
@@ -101,27 +102,31 @@ async fn run(endpoint: &str, case: &Case) -> Result<Responses> {
         }
     }
     while let Some(extra_response) = stream.next_within(QUIET_PERIOD).await? {
-        record_response(&mut responses, &extra_response, base);
+        record_response(&mut responses, &extra_response, base_revision);
     }
     Ok(responses)
 }
 
 /// Records a response. Returns the number of its events, or 1 for a response without events.
-fn record_response(responses: &mut Responses, response: &WatchResponse, base: i64) -> usize {
+fn record_response(
+    responses: &mut Responses,
+    response: &WatchResponse,
+    base_revision: i64,
+) -> usize {
     let watcher = responses.entry(response.watch_id).or_default();
     let header = response.header.unwrap_or_default();
     let has_full_header = header.cluster_id != 0 && header.member_id != 0 && header.raft_term != 0;
     if response.events.is_empty() {
         let revision = match header.revision {
             0 => "none".to_string(),
-            revision => (revision - base).to_string(),
+            revision => (revision - base_revision).to_string(),
         };
-        let compacted = match response.compact_revision {
+        let compact_revision = match response.compact_revision {
             0 => 0,
-            revision => revision - base,
+            revision => revision - base_revision,
         };
         watcher.push(format!(
-            "revision {revision}, known {has_full_header}, created {}, canceled {}, compacted {compacted}, reason {:?}",
+            "revision {revision}, known {has_full_header}, created {}, canceled {}, compacted {compact_revision}, reason {:?}",
             response.created, response.canceled, response.cancel_reason
         ));
         return 1;
@@ -130,20 +135,32 @@ fn record_response(responses: &mut Responses, response: &WatchResponse, base: i6
         response
             .events
             .iter()
-            .map(|event| format_event(event, base)),
+            .map(|event| format_event(event, base_revision)),
     );
     response.events.len()
 }
 
-fn format_event(event: &Event, base: i64) -> String {
+fn format_event(event: &Event, base_revision: i64) -> String {
     let kind = if is_delete(event) { "delete" } else { "put" };
     let kv = event.kv.clone().unwrap_or_default();
-    let previous = event.prev_kv.as_ref().map(|kv| format_kv(kv, base));
-    format!("{kind} {}, before: {previous:?}", format_kv(&kv, base))
+    let previous = event
+        .prev_kv
+        .as_ref()
+        .map(|kv| format_kv(kv, base_revision));
+    format!(
+        "{kind} {}, before: {previous:?}",
+        format_kv(&kv, base_revision)
+    )
 }
 
-fn format_kv(kv: &KeyValue, base: i64) -> String {
-    let relative = |revision: i64| if revision == 0 { 0 } else { revision - base };
+fn format_kv(kv: &KeyValue, base_revision: i64) -> String {
+    let relative = |revision: i64| {
+        if revision == 0 {
+            0
+        } else {
+            revision - base_revision
+        }
+    };
     format!(
         "{:?}={:?} ({} bytes) create {} mod {} version {} lease {}",
         String::from_utf8_lossy(&kv.key),

@@ -56,9 +56,9 @@ impl Connection {
     /// Sends an object, and returns the one that was stored.
     pub async fn send(&self, method: Method, path: &str, object: &Value) -> Result<Value> {
         let text = self.fetch_body(method, path, object.to_string()).await?;
-        let stored: Value = serde_json::from_str(&text).unwrap_or_default();
-        match stored["metadata"]["resourceVersion"].is_string() {
-            true => Ok(stored),
+        let stored_object: Value = serde_json::from_str(&text).unwrap_or_default();
+        match stored_object["metadata"]["resourceVersion"].is_string() {
+            true => Ok(stored_object),
             false => bail!("{ERROR_CONTEXT}: {text}"),
         }
     }

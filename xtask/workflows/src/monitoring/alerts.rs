@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Timeout for alerts to fire, and to resolve. A smoothed round-trip time takes a minute to fall.
-const DEADLINE: Duration = Duration::from_secs(150);
+const ALERT_TIMEOUT: Duration = Duration::from_secs(150);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Index of the follower that gets the fault. The load goes to the first member, which is the leader.
 const FAULTY_INDEX: usize = 2;
@@ -73,11 +73,11 @@ pub fn run(server: &Path, filter: &str) -> Result<()> {
     };
     installation.check_rules()?;
     let names = |alerts: &str| alerts.split(' ').map(String::from).collect::<BTreeSet<_>>();
-    let triggered: BTreeSet<_> = CASES
+    let covered_alerts: BTreeSet<_> = CASES
         .iter()
         .flat_map(|(_, (.., alerts))| names(alerts))
         .collect();
-    if let Some(alert) = installation.alerts()?.difference(&triggered).next() {
+    if let Some(alert) = installation.alerts()?.difference(&covered_alerts).next() {
         bail!("no case provokes {alert}");
     }
     let cases = CASES.map(|(name, case)| (name.to_string(), case));
@@ -107,7 +107,7 @@ impl Fixture<'_> {
         mut step: impl FnMut(&mut Cluster) -> Result<()>,
     ) -> Result<()> {
         let mut not_yet_fired = self.alerts.clone();
-        eventually(DEADLINE, || {
+        eventually(ALERT_TIMEOUT, || {
             step(self.cluster)?;
             sleep(POLL_INTERVAL);
             not_yet_fired = &not_yet_fired - &self.prometheus.firing()?;
@@ -117,7 +117,7 @@ impl Fixture<'_> {
     }
 
     fn wait_until_resolved(&self) -> Result<()> {
-        eventually(DEADLINE, || {
+        eventually(ALERT_TIMEOUT, || {
             sleep(POLL_INTERVAL);
             let firing = &self.prometheus.firing()? & &self.alerts;
             ensure!(firing.is_empty(), "{firing:?} do not end");
@@ -134,7 +134,7 @@ impl Fixture<'_> {
             "--endpoints",
             &self.first_url,
         ]);
-        etcdctl.current_dir(self.cluster.members[0].log.with_file_name(""));
+        etcdctl.current_dir(self.cluster.members[0].log_path.with_file_name(""));
         workspace::output_of(etcdctl.args(args.split(' '))).map(drop)
     }
 
@@ -151,7 +151,7 @@ impl Fixture<'_> {
             member.process()?.child.id(),
             delay,
             file.as_deref(),
-            &member.log.with_extension("syncs"),
+            &member.log_path.with_extension("syncs"),
         )
     }
 }
@@ -193,7 +193,7 @@ fn restarts(fixture: &mut Fixture) -> Result<()> {
         let query = query
             .replace("$job", "etcd")
             .replace("$__rate_interval", "30s");
-        eventually(DEADLINE, || {
+        eventually(ALERT_TIMEOUT, || {
             let has_data = fixture
                 .prometheus
                 .query(&query)?
@@ -205,7 +205,7 @@ fn restarts(fixture: &mut Fixture) -> Result<()> {
     }
     println!("promtool accepts our metrics, and each panel has data");
     // In this test, the backup alert's window is as short as that of the lost-streams alert.
-    eventually(DEADLINE, || {
+    eventually(ALERT_TIMEOUT, || {
         fixture.etcdctl("snapshot save backup.db")?;
         sleep(10 * POLL_INTERVAL);
         let firing = &fixture.prometheus.firing()? & &fixture.alerts;
@@ -266,7 +266,7 @@ fn misconfigured_member(fixture: &mut Fixture) -> Result<()> {
     let authority = Authority::new(&workspace::target_subdir("monitoring/own")?)?;
     let certificates = authority.issue("member")?;
     authority.renew_expiring_in(&certificates, 2)?;
-    let untrusted = Certificates::new(&workspace::target_subdir("monitoring/other")?)?;
+    let untrusted_certificates = Certificates::new(&workspace::target_subdir("monitoring/other")?)?;
     let ports = free_ports(2)?;
     let member = &mut fixture.cluster.members[FAULTY_INDEX];
     let secure_url = member
@@ -282,11 +282,11 @@ fn misconfigured_member(fixture: &mut Fixture) -> Result<()> {
     restart(fixture.cluster, FAULTY_INDEX)?;
     fixture.repeat_until_fired(|_| {
         let mut curl = workspace::command("curl --silent --max-time 5 --cacert");
-        curl.arg(&certificates.authority)
+        curl.arg(&certificates.ca_cert)
             .arg("--cert")
-            .arg(&untrusted.certificate)
+            .arg(&untrusted_certificates.certificate)
             .arg("--key")
-            .arg(&untrusted.key);
+            .arg(&untrusted_certificates.key);
         match workspace::output_of(curl.arg(format!("{secure_url}/version"))) {
             Ok(_) => bail!("the member accepts a foreign certificate"),
             Err(_) => Ok(()),
@@ -305,7 +305,7 @@ fn quota(fixture: &mut Fixture) -> Result<()> {
     fixture.etcdctl("defrag --cluster")
 }
 
-/// The wiped member is a learner for 10 s, which counts as long with this test's shortened alert times.
+/// The wiped member is a learner for 10 s, which is long enough to fire the alert with this test's shortened durations.
 fn wiped_member(fixture: &mut Fixture) -> Result<()> {
     fixture.cluster.members[FAULTY_INDEX].kill();
     fixture.cluster.wipe(FAULTY_INDEX)?;
@@ -320,7 +320,7 @@ fn absent_member(fixture: &mut Fixture) -> Result<()> {
         .iter()
         .map(|member| format!("{}={}", member.name, member.peer_url));
     let list = entries.collect::<Vec<_>>().join(",");
-    let file = members[FAULTY_INDEX].log.with_file_name("members");
+    let file = members[FAULTY_INDEX].log_path.with_file_name("members");
     let port = free_ports(1)?[0];
     workspace::write(&file, format!("{list},absent=http://127.0.0.1:{port}"))?;
     fixture.cluster.discovery_flags = vec![format!("--members-file={}", file.display())];
@@ -340,19 +340,20 @@ fn full_prefix(fixture: &mut Fixture) -> Result<()> {
 
 fn missing_backup_dir(fixture: &mut Fixture) -> Result<()> {
     let member = &mut fixture.cluster.members[FAULTY_INDEX];
-    let [backup_dir, moved_dir] = ["backup", "away"].map(|name| member.log.with_file_name(name));
+    let [backup_dir, moved_dir] =
+        ["backup", "away"].map(|name| member.log_path.with_file_name(name));
     let error_context = || format!("cannot change {}", backup_dir.display());
     fs::create_dir(&backup_dir).with_context(error_context)?;
     member.extra_flags.extend([
         format!("--backup-url=file://{}", backup_dir.display()),
         "--backup-recipient=none".into(),
-        // Otherwise the next history would wait ten minutes for its base.
+        // Otherwise the next backup history would wait ten minutes for its base snapshot.
         "--unsafe-upkeep-speed=30".into(),
     ]);
     restart(fixture.cluster, FAULTY_INDEX)?;
     let _load = puts::start_light(&fixture.first_url)?;
     let covered_query = "node_bin_backup_covered_timestamp_seconds > 0";
-    eventually(DEADLINE, || {
+    eventually(ALERT_TIMEOUT, || {
         fixture
             .prometheus
             .query(covered_query)?
@@ -381,13 +382,13 @@ fn slow_database(fixture: &mut Fixture) -> Result<()> {
     fixture.repeat_until_fired(|_| Ok(()))
 }
 
-/// The long timeouts keep the streams to a member that reads nothing. Flow control allows 32 MiB in flight and one more
-/// append, so only a huge entry overflows the queue of 64 MiB. On busy cores such an entry delays heartbeats for seconds,
-/// and an election would reset the window.
+/// The long timeouts keep the streams open to a member that reads nothing. Flow control allows 32 MiB in flight plus
+/// one more append, so only a huge entry overflows the 64 MiB queue. On busy cores such an entry delays heartbeats for
+/// seconds, and an election would reset the window.
 fn full_queue(fixture: &mut Fixture) -> Result<()> {
-    let client = Client::with_timeout(&fixture.first_url, DEADLINE)?;
+    let client = Client::with_timeout(&fixture.first_url, ALERT_TIMEOUT)?;
     let put = |megabytes| block_on(client.put("large", vec![b'v'; megabytes * MEGABYTE]));
-    // The window grows by what is acknowledged.
+    // The flow control window grows by the number of bytes acknowledged.
     put(32)?;
     block_on(Client::lazy(&fixture.cluster.members[FAULTY_INDEX].client_url)?.get("absent"))?;
     fixture.cluster.members[FAULTY_INDEX]
@@ -407,9 +408,9 @@ fn full_queue(fixture: &mut Fixture) -> Result<()> {
 fn free_space(fixture: &mut Fixture) -> Result<()> {
     let client = Client::lazy(&fixture.first_url)?;
     let value = vec![b'v'; MEGABYTE];
-    // The keys that stay are written last, so that the file cannot just shrink.
+    // The live keys are written last, so that the file cannot simply be truncated.
     for number in (0..130).map(|_| 0).chain(0..110) {
-        eventually(DEADLINE, || {
+        eventually(ALERT_TIMEOUT, || {
             block_on(client.put(format!("large/{number}"), &value))
         })?;
     }

@@ -91,12 +91,12 @@ fn mixed(server: &Path, browser: &Browser) -> Result<()> {
             ports: vec![listen_ports[0], listen_ports[2]],
             processes: healthy_pids.into_iter().collect::<Result<_>>()?,
         });
-        let cut = [
+        let expected_when_cut = [
             ["#findings", "n1 is cut off"],
             [".matrix", "n0 to n1: ✕ down"],
             ["#events", "n0 lost its link to n1"],
         ];
-        check("cut", 0, &cut)?;
+        check("cut", 0, &expected_when_cut)?;
         check(
             "without-quorum",
             1,
@@ -149,7 +149,7 @@ pub fn screenshot(server: &Path) -> Result<()> {
             slow_member.process()?.child.id(),
             "18ms",
             None,
-            &slow_member.log.with_extension("syncs"),
+            &slow_member.log_path.with_extension("syncs"),
         )?;
         sleep(SCREENSHOT_PHASES[1]);
         let url = &cluster.members[0].client_url;
@@ -160,13 +160,13 @@ pub fn screenshot(server: &Path) -> Result<()> {
 
 /// Compares idle clusters with and without the console, side by side.
 pub fn idle(server: &Path) -> Result<()> {
-    let cluster = |flag| Cluster::new(&[server; 3], &[flag]);
+    let new_cluster = |flag| Cluster::new(&[server; 3], &[flag]);
     let mean = |cluster: &Cluster, usage: fn(&Member) -> Result<f64>| {
         let sum: Result<f64> = cluster.members.iter().map(usage).sum();
         sum.map(|sum| sum / cluster.members.len() as f64)
     };
-    cluster("--enable-console=true")?.run(|with_console| {
-        cluster("--enable-console=false")?.run(|without_console| {
+    new_cluster("--enable-console=true")?.run(|with_console| {
+        new_cluster("--enable-console=false")?.run(|without_console| {
             let overhead =
                 |usage| anyhow::Ok(mean(with_console, usage)? - mean(without_console, usage)?);
             sleep(IDLE_PHASES[0]);

@@ -65,7 +65,7 @@ fn expected_check_ids(fault: Fault, is_node_bin: bool) -> &'static [&'static str
     match fault {
         Fault::Full | Fault::Hang | Fault::Stall if is_node_bin => &["unwell"],
         Fault::Slow => &["disk-log"],
-        // A commit that hangs also blocks its status.
+        // A hung commit also blocks the member's status response.
         Fault::Hang | Fault::Stall => &["behind", "reach"],
         // etcd exits on a full disk.
         Fault::Full | Fault::Pause => &["reach"],
@@ -132,7 +132,7 @@ fn check_faulty_cluster(server: &Path, binary: &Path, fault: Fault, role: Role) 
     let endpoints = cluster.endpoints();
     block_on(clients(&endpoints)?[HEALTHY].put(PRE_FAULT_KEY, ""))?;
     cluster.inject_fault()?;
-    // A disk shows its fault only under writes. An election blocks a client, so there are several.
+    // A disk fault shows only under writes. Use several clients, because an election blocks one.
     let _load = puts::start(&endpoints[HEALTHY], 2, 100, 50)?;
     sleep(SETTLE_TIME);
     let findings = run_doctor(server, &endpoints)?;
@@ -157,12 +157,12 @@ fn check_faulty_cluster(server: &Path, binary: &Path, fault: Fault, role: Role) 
                 .iter()
                 .any(|id| finding["id"] == *id)
     };
-    let blames_another = |finding: &Value| {
+    let blames_another_member = |finding: &Value| {
         finding["member"]
             .as_str()
             .is_some_and(|name| name != FAULTY_MEMBER)
     };
-    match findings.iter().any(is_expected) && !findings.iter().any(blames_another) {
+    match findings.iter().any(is_expected) && !findings.iter().any(blames_another_member) {
         true => follow_advice(server, &mut cluster).map(|()| messages.join("; ")),
         false => bail!("the findings are {}", Value::from(findings)),
     }

@@ -22,10 +22,10 @@ use crate::{
 };
 
 /// The follower that gets the faults.
-const FAULTY: usize = 0;
+const FAULTY_INDEX: usize = 0;
 const LEADER: usize = 1;
 /// Timeout for `doctor` to show a change. A minute must pass after a restart before another one is allowed.
-const DEADLINE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Skips the checks whose findings depend on this machine's load, or on earlier faults.
 const SKIP_FLAG: &str = "--skip=disk-log,disk-store,network,one-slow,apply,late,drops,elections";
 
@@ -105,9 +105,9 @@ impl Advice {
         let mut findings = report["findings"].as_array()?.iter();
         let is_about_member =
             |finding: &Value| name.is_none() || finding["member"].as_str() == name;
-        let blames_other =
+        let blames_another_member =
             |finding: &Value| !finding["member"].is_null() && !is_about_member(finding);
-        if findings.clone().any(blames_other) {
+        if findings.clone().any(blames_another_member) {
             return None;
         }
         let finding = findings.find(|finding| {
@@ -136,8 +136,8 @@ impl Advice {
 
 impl Operator<'_, '_> {
     fn handle_fault(&mut self, name: &'static str, fault: Fault) -> Result<()> {
-        eventually(DEADLINE, || self.restore_leader())?;
-        eventually(DEADLINE, || {
+        eventually(WAIT_TIMEOUT, || self.restore_leader())?;
+        eventually(WAIT_TIMEOUT, || {
             block_on(self.deployment.client(LEADER)?.put(name, ""))
         })?;
         self.written_keys.push(name);
@@ -152,7 +152,7 @@ impl Operator<'_, '_> {
             }
             let client = self.deployment.client(index)?;
             for key in &self.written_keys {
-                let value = eventually(DEADLINE, || Ok(block_on(client.get(key))?))?;
+                let value = eventually(WAIT_TIMEOUT, || Ok(block_on(client.get(key))?))?;
                 value.with_context(|| format!("member {index} has lost the key `{key}`"))?;
             }
         }
@@ -198,7 +198,9 @@ impl Operator<'_, '_> {
                 .data_dir
                 .with_file_name(""),
         );
-        eventually(DEADLINE, || workspace::output_of(&mut etcdctl).map(drop))
+        eventually(WAIT_TIMEOUT, || {
+            workspace::output_of(&mut etcdctl).map(drop)
+        })
     }
 
     /// Runs `doctor` and returns its JSON report. Under K3s it passes the metrics URLs, unless the options name some.
@@ -233,7 +235,7 @@ impl Operator<'_, '_> {
 
     /// Repeats `doctor` until `extract` returns a value from its report.
     fn poll_doctor<T>(&self, options: &str, extract: impl Fn(&Value) -> Option<T>) -> Result<T> {
-        eventually(DEADLINE, || {
+        eventually(WAIT_TIMEOUT, || {
             let report = self.doctor(options)?;
             extract(&report).with_context(|| format!("doctor {options} says {report}"))
         })
@@ -246,7 +248,7 @@ impl Operator<'_, '_> {
         options: &str,
         extract: impl Fn(&Value) -> Option<T>,
     ) -> Result<T> {
-        eventually(DEADLINE, || {
+        eventually(WAIT_TIMEOUT, || {
             self.restore_leader()?;
             let report = self.doctor(options)?;
             extract(&report).with_context(|| format!("doctor {options} says {report}"))
@@ -288,7 +290,7 @@ fn healthy(operator: &mut Operator<'_, '_>) -> Result<()> {
     let members = operator.deployment.cluster.members.iter();
     for member in members.filter(|member| member.binary == operator.tool) {
         let url = member.endpoint_url("console/data");
-        eventually(DEADLINE, || {
+        eventually(WAIT_TIMEOUT, || {
             let data: Value = serde_json::from_str(&http_client::get(&url)?).unwrap_or_default();
             let findings = &data["report"]["findings"];
             let is_unexpected =
@@ -306,19 +308,19 @@ fn healthy(operator: &mut Operator<'_, '_>) -> Result<()> {
 }
 
 fn member_exited(operator: &mut Operator<'_, '_>) -> Result<()> {
-    operator.deployment.cluster.members[FAULTY].kill();
+    operator.deployment.cluster.members[FAULTY_INDEX].kill();
     operator
-        .wait_for_advice(&["reach"], Some(FAULTY))?
+        .wait_for_advice(&["reach"], Some(FAULTY_INDEX))?
         .expect_contains("its process is running")?;
-    operator.deployment.cluster.start(FAULTY)
+    operator.deployment.cluster.start(FAULTY_INDEX)
 }
 
 fn cut_off(operator: &mut Operator<'_, '_>) -> Result<()> {
     operator
         .deployment
-        .partition(&[operator.other_members(FAULTY)])?;
+        .partition(&[operator.other_members(FAULTY_INDEX)])?;
     // A forwarded port must reach the leader: etcd followers keep a silent link open for minutes.
-    let name = operator.member_name(FAULTY);
+    let name = operator.member_name(FAULTY_INDEX);
     let extract = |report: &Value| Advice::find(report, &["cut-off", "reach"], Some(&name));
     operator
         .poll_doctor_with_leader("--sample=4s", extract)?
@@ -328,11 +330,11 @@ fn cut_off(operator: &mut Operator<'_, '_>) -> Result<()> {
 }
 
 fn unstarted_member(operator: &mut Operator<'_, '_>) -> Result<()> {
-    let add = format!(
+    let add_command = format!(
         "member add typo --peer-urls=http://127.0.0.1:{}",
         xtask::ports::free_port()?
     );
-    operator.etcdctl(LEADER, &add)?;
+    operator.etcdctl(LEADER, &add_command)?;
     operator.etcdctl(
         LEADER,
         operator
@@ -344,10 +346,12 @@ fn unstarted_member(operator: &mut Operator<'_, '_>) -> Result<()> {
 fn quota(operator: &mut Operator<'_, '_>) -> Result<()> {
     let client = operator.deployment.client(LEADER)?;
     let value = vec![b'v'; 500_000];
-    eventually(DEADLINE, || match block_on(client.put("large", &value)) {
-        Err(error) if format!("{error:#}").contains("space exceeded") => Ok(()),
-        Err(error) => bail!("a put fails for another reason: {error:#}"),
-        Ok(_) => bail!("a put succeeds"),
+    eventually(WAIT_TIMEOUT, || {
+        match block_on(client.put("large", &value)) {
+            Err(error) if format!("{error:#}").contains("space exceeded") => Ok(()),
+            Err(error) => bail!("a put fails for another reason: {error:#}"),
+            Ok(_) => bail!("a put succeeds"),
+        }
     })?;
     let advice = operator.wait_for_advice(&["space-alarm"], None)?;
     let revision = block_on(client.revision())?.to_string();
@@ -369,18 +373,18 @@ fn quota(operator: &mut Operator<'_, '_>) -> Result<()> {
         return Ok(());
     }
     operator.etcdctl(LEADER, advice.command("alarm disarm")?)?;
-    eventually(DEADLINE, || block_on(client.put("large", "")).map(drop))
+    eventually(WAIT_TIMEOUT, || block_on(client.put("large", "")).map(drop))
 }
 
 fn expiring_certificate(operator: &mut Operator<'_, '_>) -> Result<()> {
     let Some((authority, peer_certificates)) = &operator.deployment.authority else {
         return Ok(());
     };
-    authority.renew_expiring_in(&peer_certificates[FAULTY], 2)?;
+    authority.renew_expiring_in(&peer_certificates[FAULTY_INDEX], 2)?;
     operator
-        .wait_for_advice(&["certificate"], Some(FAULTY))?
+        .wait_for_advice(&["certificate"], Some(FAULTY_INDEX))?
         .expect_contains("`--peer-cert-file`")?;
-    authority.renew(&peer_certificates[FAULTY])
+    authority.renew(&peer_certificates[FAULTY_INDEX])
 }
 
 fn followers_partitioned(operator: &mut Operator<'_, '_>) -> Result<()> {
@@ -389,33 +393,33 @@ fn followers_partitioned(operator: &mut Operator<'_, '_>) -> Result<()> {
     } else {
         5
     };
-    let restart = format!(
+    let restart_options = format!(
         "--sample={seconds}s --restart={}",
         operator.member_name(LEADER)
     );
     let has_answer =
         |expected: &'static str| move |report: &Value| (report["answer"] == expected).then_some(());
     if operator.has_layout(Layout::Forwarded) {
-        return operator.poll_doctor(&restart, has_answer("unknown"));
+        return operator.poll_doctor(&restart_options, has_answer("unknown"));
     }
-    operator.poll_doctor(&restart, has_answer("yes"))?;
+    operator.poll_doctor(&restart_options, has_answer("yes"))?;
     let pairs: Vec<_> = operator
         .other_members(LEADER)
         .into_iter()
         .map(|index| vec![LEADER, index])
         .collect();
     operator.deployment.partition(&pairs)?;
-    operator.poll_doctor_with_leader(&restart, |report| {
+    operator.poll_doctor_with_leader(&restart_options, |report| {
         (report["answer"] != "yes" && report["why"].to_string().contains("between")).then_some(())
     })?;
     operator.deployment.heal();
-    operator.poll_doctor(&restart, has_answer("yes"))?;
+    operator.poll_doctor(&restart_options, has_answer("yes"))?;
     operator.deployment.cluster.members[LEADER].kill();
-    eventually(DEADLINE, || {
+    eventually(WAIT_TIMEOUT, || {
         block_on(
             operator
                 .deployment
-                .client(FAULTY)?
+                .client(FAULTY_INDEX)?
                 .put("without the leader", ""),
         )
     })?;
@@ -425,12 +429,12 @@ fn followers_partitioned(operator: &mut Operator<'_, '_>) -> Result<()> {
 fn false_corrupt_alarm(operator: &mut Operator<'_, '_>) -> Result<()> {
     let alarm = request::alarm(
         AlarmAction::Activate,
-        operator.member_id(FAULTY)?,
+        operator.member_id(FAULTY_INDEX)?,
         AlarmType::Corrupt,
     );
     block_on(operator.deployment.client(LEADER)?.call(alarm))?;
     operator
-        .wait_for_advice(&["corrupt"], Some(FAULTY))?
+        .wait_for_advice(&["corrupt"], Some(FAULTY_INDEX))?
         .expect_contains("only a member that `doctor --hash` names")?;
     operator.poll_doctor("--sample=1s --hash", |report| {
         let findings = report["findings"].as_array()?;
@@ -441,14 +445,14 @@ fn false_corrupt_alarm(operator: &mut Operator<'_, '_>) -> Result<()> {
 
 /// Packets to a follower's peer port are lost, but it still gets entries over the connections that it has dialled.
 fn firewall(operator: &mut Operator<'_, '_>) -> Result<()> {
-    // A node-bin member keeps working through its pipeline, so the leader alone shows nothing.
+    // A node-bin member keeps working through its pipeline, so the fault is not visible from the leader alone.
     if operator.has_layout(Layout::Forwarded) {
         return Ok(());
     }
-    operator.deployment.close_peer_port(FAULTY)?;
+    operator.deployment.close_peer_port(FAULTY_INDEX)?;
     operator.poll_doctor("--sample=4s", |report| {
         let mut findings = report["findings"].as_array()?.iter();
-        let name = operator.member_name(FAULTY);
+        let name = operator.member_name(FAULTY_INDEX);
         findings
             .any(|finding| finding["member"] == *name)
             .then_some(())
@@ -457,7 +461,7 @@ fn firewall(operator: &mut Operator<'_, '_>) -> Result<()> {
     Ok(())
 }
 
-/// The survivor remains the only member.
+/// Kills all members but the leader, which then restarts as a single-member cluster.
 fn quorum_lost(operator: &mut Operator<'_, '_>) -> Result<()> {
     for index in operator.other_members(LEADER) {
         operator.deployment.cluster.members[index].kill();

@@ -53,7 +53,7 @@ impl Installation {
     /// Fetches the binaries, and writes the rule files.
     pub fn obtain() -> Result<Installation> {
         let dir = workspace::target_subdir("monitoring")?;
-        let bin_dir = debian::prometheus()?;
+        let bin_dir = debian::prometheus_bin_dir()?;
         let module = workspace::output_of(&mut go_etcd::go_command(
             MIXIN_MODULE,
             "mod download -json go.etcd.io/etcd/v3",
@@ -160,7 +160,7 @@ impl Installation {
 
     /// Starts a Prometheus that scrapes the members every second. Its files are stored next to the members' logs.
     pub fn start(&self, cluster: &Cluster) -> Result<Prometheus> {
-        let dir = cluster.members[0].log.with_file_name("prometheus");
+        let dir = cluster.members[0].log_path.with_file_name("prometheus");
         let targets: Vec<_> = cluster
             .endpoints()
             .iter()

@@ -23,7 +23,7 @@ use crate::{
     workspace,
 };
 
-const DEADLINE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const CRD_PATH: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const REPORTS_PATH: &str = "/apis/example.com/v1/namespaces/default/reports";
 const RUNAWAY_PREFIX: &str = "/registry/example.com/reports/";
@@ -86,18 +86,18 @@ fn populate(api: &ApiServer) -> Result<()> {
         },
     });
     block_on(api.send(Method::POST, CRD_PATH, &definition))?;
-    eventually(DEADLINE, || block_on(api.get(REPORTS_PATH)))?;
+    eventually(WAIT_TIMEOUT, || block_on(api.get(REPORTS_PATH)))?;
     for number in 0..50 {
         let name = format!("scan-{number}");
         let path = format!("{REPORTS_PATH}/{name}");
         let report = json!({
             "apiVersion": "example.com/v1", "kind": "Report", "metadata": { "name": name }, "text": "x".repeat(10_000),
         });
-        let mut stored = eventually(DEADLINE, || {
+        let mut stored_report = eventually(WAIT_TIMEOUT, || {
             block_on(api.send(Method::POST, REPORTS_PATH, &report))
         })?;
-        stored["done"] = true.into();
-        block_on(api.send(Method::PUT, &path, &stored))?;
+        stored_report["done"] = true.into();
+        block_on(api.send(Method::PUT, &path, &stored_report))?;
         if number % 10 == 0 {
             block_on(api.delete(&path))?;
         }
@@ -129,10 +129,10 @@ fn check_report(report: &Value, client: &Client) -> Result<()> {
     Ok(())
 }
 
-/// Reads all keys at every revision up to `last`.
-fn read_sizes(client: &Client, last: i64) -> Result<Sizes> {
+/// Reads all keys at every revision up to `last_revision`.
+fn read_sizes(client: &Client, last_revision: i64) -> Result<Sizes> {
     let mut sizes = Sizes::new();
-    for revision in 1..=last {
+    for revision in 1..=last_revision {
         let records = block_on(client.call(request::range_at("\0", "\0", revision)))?.kvs;
         for (key, [live, history]) in &mut sizes {
             if *live > 0

@@ -53,7 +53,7 @@ impl Fault {
         let old_id = eventually(HEAL_TIMEOUT, || member_id(&clients[peer_index], &url))?;
         let mut revision = 0;
         match self {
-            // Only the leader that counted its entries can detect this.
+            // Only the leader that received the member's acknowledgements can detect a stale copy.
             Fault::OldCopy => {
                 move_leader(cluster, peer_index)?;
                 cluster.members[index].terminate()?;

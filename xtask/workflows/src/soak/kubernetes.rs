@@ -1,5 +1,5 @@
-//! `soak kubernetes`: a real API server fills the quota, and runs on a cluster, grown as kubeadm does it, whose members
-//! lose their disks.
+//! `soak kubernetes`: a real API server fills the quota. It then runs on a cluster that was grown the way kubeadm does
+//! it, and whose members lose their disks.
 
 use std::{
     path::Path,
@@ -24,7 +24,7 @@ use crate::{
     workspace,
 };
 
-const DEADLINE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Speeds up node-bin's clock, so that Kubernetes' five minutes of history pass in ten seconds.
 const SPEEDUP_FLAG: &str = "--unsafe-upkeep-speed=30";
 const FREE_SPACE_TIMEOUT: Duration = Duration::from_secs(10 + 60);
@@ -62,7 +62,7 @@ fn check_space_is_freed(
     ];
     let api = ApiServer::start(api_server, dir, &flags)?;
     let client = Client::lazy(&cluster.members[0].client_url)?;
-    eventually(DEADLINE, || {
+    eventually(WAIT_TIMEOUT, || {
         block_on(client.get("compact_rev_key"))?.context("no compaction")
     })?;
     let mut updates = (0..).map(|count| api.update(&format!("{count:03} ").repeat(50_000)));
@@ -81,10 +81,12 @@ fn check_space_is_freed(
     }
     (0..3).try_for_each(|index| cluster.start(index))?;
     let started = Instant::now();
-    let compacted = |index: usize| check_logged(&cluster.members[index], COMPACTING_MESSAGE);
+    let check_compacted = |index: usize| check_logged(&cluster.members[index], COMPACTING_MESSAGE);
     // Defragmenting etcd's files can clear the alarm, so updates continue until one succeeds after a compaction.
     eventually(FREE_SPACE_TIMEOUT, || {
-        let compaction = compacted(0).or(compacted(1)).or(compacted(2));
+        let compaction = check_compacted(0)
+            .or(check_compacted(1))
+            .or(check_compacted(2));
         updates.next().transpose().and(compaction)
     })?;
     println!(
@@ -99,7 +101,7 @@ fn check_space_is_freed(
 fn check_self_healing(server: &Path, api_server: &Path, dir: &Path) -> Result<()> {
     let files = Certificates::new(dir)?;
     let [certificate, key, authority] =
-        [&files.certificate, &files.key, &files.authority].map(|file| file.display());
+        [&files.certificate, &files.key, &files.ca_cert].map(|file| file.display());
     let mut cluster = Cluster::new(&[server; 3], &["--self-heal", "--client-cert-auth"])?;
     let urls: Vec<_> = free_ports(3)?
         .iter()
@@ -130,7 +132,7 @@ fn check_self_healing(server: &Path, api_server: &Path, dir: &Path) -> Result<()
             format!("--cacert={authority}"),
         ]);
         etcdctl.args(args.split(' '));
-        eventually(DEADLINE, || workspace::output_of(&mut etcdctl))
+        eventually(WAIT_TIMEOUT, || workspace::output_of(&mut etcdctl))
     };
     let mut initial_cluster = Vec::new();
     let joining_members = cluster.members.split_off(1);
@@ -158,8 +160,8 @@ fn check_self_healing(server: &Path, api_server: &Path, dir: &Path) -> Result<()
             workspace::remove_dir(&member.data_dir)?;
             cluster.start(index)?;
             let started = Instant::now();
-            eventually(DEADLINE, || api.update(&format!("without n{index}")))?;
-            cluster.members[index].wait_healthy(DEADLINE)?;
+            eventually(WAIT_TIMEOUT, || api.update(&format!("without n{index}")))?;
+            cluster.members[index].wait_healthy(WAIT_TIMEOUT)?;
             println!(
                 "the wiped n{index} is ready again after {:.0?}",
                 started.elapsed()
@@ -168,6 +170,6 @@ fn check_self_healing(server: &Path, api_server: &Path, dir: &Path) -> Result<()
         }
         // The cluster now needs the last healed member for its quorum.
         cluster.members[1].kill();
-        eventually(DEADLINE, || api.update("healed"))
+        eventually(WAIT_TIMEOUT, || api.update("healed"))
     })
 }

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    client::{block_on, product_client},
+    client::{block_on, new_node_client},
     workers::Workers,
 };
 
@@ -30,14 +30,14 @@ impl Load {
         let mut load = Workers::default();
         for writer in 0..WRITERS {
             load.spawn(write(
-                product_client(endpoints, writer)?,
+                new_node_client(endpoints, writer)?,
                 writer,
                 load.stop_token(),
             ));
         }
-        load.spawn(watch(product_client(endpoints, 0)?, load.stop_token()));
+        load.spawn(watch(new_node_client(endpoints, 0)?, load.stop_token()));
         // Grant the lease before the first fault, which could interrupt the request.
-        let lease = block_on(product_client(endpoints, 0)?.lease(LEASE_TTL));
+        let lease = block_on(new_node_client(endpoints, 0)?.lease(LEASE_TTL));
         let lease = lease.context("no lease")?;
         load.spawn(hold_lease(lease, load.stop_token()));
         Ok(Load(load))
@@ -49,8 +49,8 @@ impl Load {
     }
 
     pub(super) fn finish(self) -> Result<()> {
-        let waits = block_on(self.0.finish())?;
-        let max_latency = waits.into_iter().max().unwrap_or_default();
+        let latencies = block_on(self.0.finish())?;
+        let max_latency = latencies.into_iter().max().unwrap_or_default();
         println!("no write, event or lease was lost; the slowest put took {max_latency:.1?}");
         Ok(())
     }
@@ -59,11 +59,11 @@ impl Load {
 /// Overwrites its keys in turn. Each put returns the previous record, which must not be older than the last
 /// acknowledged one. After the stop signal, one more round checks the last writes.
 async fn write(client: Client, writer: usize, stop: CancellationToken) -> Result<Duration> {
-    let mut acknowledged = [0; KEYS];
+    let mut acknowledged_revisions = [0; KEYS];
     let mut max_latency = Duration::ZERO;
     loop {
-        let is_last = stop.is_cancelled();
-        for (key, acknowledged) in acknowledged.iter_mut().enumerate() {
+        let is_last_round = stop.is_cancelled();
+        for (key, acknowledged) in acknowledged_revisions.iter_mut().enumerate() {
             let put = request::put(format!("/soak/{writer}/{key}"), [b'v'; VALUE_BYTES]);
             let request = request::with_prev_kv(put);
             let started = Instant::now();
@@ -84,7 +84,7 @@ async fn write(client: Client, writer: usize, stop: CancellationToken) -> Result
             *acknowledged = response.header.unwrap_or_default().revision;
             sleep(PUT_DELAY).await;
         }
-        if is_last {
+        if is_last_round {
             return Ok(max_latency);
         }
     }
@@ -95,7 +95,7 @@ async fn watch(client: Client, stop: CancellationToken) -> Result<Duration> {
     let (key, range_end) = node_client::keys::prefix(b"");
     let request = request::watch(key, range_end, 0);
     let mut watch = Watch::new(&client, request);
-    let mut last = None;
+    let mut last_revision = None;
     while let Some(response) = stop.run_until_cancelled(watch.next()).await {
         let events = match response {
             Ok(response) if response.canceled => {
@@ -109,12 +109,16 @@ async fn watch(client: Client, stop: CancellationToken) -> Result<Duration> {
             .into_iter()
             .filter_map(|event| Some(event.kv?.mod_revision))
         {
-            if let Some(last) = last.replace(revision).filter(|last| revision != last + 1) {
+            if let Some(last) = last_revision
+                .replace(revision)
+                .filter(|last| revision != last + 1)
+            {
                 bail!("a watcher got revision {revision} after {last}");
             }
         }
     }
-    last.map(|_| Duration::ZERO)
+    last_revision
+        .map(|_| Duration::ZERO)
         .context("a watcher got no event")
 }
 

@@ -89,7 +89,7 @@ fn has_etcd_members(cluster: &Cluster) -> bool {
 
 pub(super) fn check_logged(member: &Member, text: &str) -> Result<()> {
     ensure!(
-        workspace::read(&member.log)?.contains(text),
+        workspace::read(&member.log_path)?.contains(text),
         "{} has not logged {text:?}",
         member.name
     );
@@ -207,7 +207,7 @@ fn fill_with_live_data(cluster: &mut Cluster) -> Result<()> {
 fn check_shrinking_under_load(cluster: &mut Cluster) -> Result<()> {
     let clients = clients(&cluster.endpoints())?;
     let value = vec![b'v'; VALUE_BYTES];
-    // The keys that stay are spread over the file.
+    // The keys that survive the deletion are spread over the whole file.
     for key in 0..2200 {
         block_on(clients[1].put(format!("/reports/{}/{key}", key % 10), &value))?;
     }
@@ -225,11 +225,11 @@ fn check_shrinking_under_load(cluster: &mut Cluster) -> Result<()> {
         if started.elapsed() > FREE_SPACE_TIMEOUT {
             bail!("the files do not shrink to 1.3 times their use");
         }
-        clients.iter().try_fold(true, |are_small, client| {
+        clients.iter().try_fold(true, |all_shrunk, client| {
             let status = block_on(client.call(StatusRequest {}))?;
             let size = status.db_size as usize;
             let used = status.db_size_in_use as usize;
-            Ok(are_small && used < QUOTA_BYTES / 4 && size * 10 < used * 13)
+            Ok(all_shrunk && used < QUOTA_BYTES / 4 && size * 10 < used * 13)
         })
     })?;
     println!(

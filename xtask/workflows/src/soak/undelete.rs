@@ -24,12 +24,12 @@ use crate::{
     workspace,
 };
 
-const DEADLINE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The namespaces. Two of them have names that also occur elsewhere in Kubernetes' keys.
-const DELETED: &str = "secrets";
-const STUCK: &str = "stuck";
-const COMPACTED: &str = "specs";
-const TEST_NAMESPACES: [&str; 3] = [DELETED, STUCK, COMPACTED];
+const DELETED_NAMESPACE: &str = "secrets";
+const STUCK_NAMESPACE: &str = "stuck";
+const COMPACTED_NAMESPACE: &str = "specs";
+const TEST_NAMESPACES: [&str; 3] = [DELETED_NAMESPACE, STUCK_NAMESPACE, COMPACTED_NAMESPACE];
 
 const NAMESPACES_PATH: &str = "/api/v1/namespaces";
 const CRD_PATH: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
@@ -70,7 +70,7 @@ pub(super) fn undelete(server: &Path, api_server: &Path, dir: &Path) -> Result<(
             url,
             dir: temp_dir.path(),
         };
-        let rejection = expect_failure(operator.undelete(DELETED))?;
+        let rejection = expect_failure(operator.undelete(DELETED_NAMESPACE))?;
         ensure!(rejection.contains("is being renewed"), rejection);
         drop(controllers);
         operator.restore_all(&backup)?;
@@ -78,7 +78,7 @@ pub(super) fn undelete(server: &Path, api_server: &Path, dir: &Path) -> Result<(
 
         // Without an election, the new process does not wait for the old lease to expire.
         let _controllers = api.start_controllers(api_server, dir, &["--leader-elect=false"])?;
-        kubernetes.await_garbage_collection()?;
+        kubernetes.wait_for_garbage_collection()?;
         expect_objects(&kubernetes.objects()?, &before, "after garbage collection")?;
         kubernetes.scale_up(&before)?;
         let default_secrets = kubernetes.list(&collection_path("secrets", "default")?)?;
@@ -138,8 +138,8 @@ impl Operator<'_> {
     /// Restores the namespaces concurrently, because each command first waits for the leader lease to expire.
     fn restore_all(&self, backup: &str) -> Result<()> {
         let commands = [
-            self.undelete(DELETED),
-            self.undelete(STUCK),
+            self.undelete(DELETED_NAMESPACE),
+            self.undelete(STUCK_NAMESPACE),
             self.export(backup)?,
         ];
         thread::scope(|scope| {
@@ -154,7 +154,7 @@ impl Operator<'_> {
 
     /// Follows the advice in the error for the compacted namespace, and returns its last command.
     fn export(&self, backup: &str) -> Result<Command> {
-        let error = expect_failure(self.undelete(COMPACTED))?;
+        let error = expect_failure(self.undelete(COMPACTED_NAMESPACE))?;
         let commands: Vec<_> = error
             .lines()
             .filter(|line| line.starts_with("  "))
@@ -162,7 +162,7 @@ impl Operator<'_> {
         let [log, export, undelete] = commands[..] else {
             bail!("expected three commands in: {error}");
         };
-        let line = eventually(DEADLINE, || {
+        let line = eventually(WAIT_TIMEOUT, || {
             let output = workspace::output_of(self.shell_command(log).env("URL", backup))?;
             let last = output.lines().last().map(str::to_owned);
             last.context("the backup does not have the deletion")
@@ -202,7 +202,7 @@ impl Kubernetes {
         for namespace in TEST_NAMESPACES {
             self.fill_namespace(namespace)?;
         }
-        eventually(DEADLINE, || {
+        eventually(WAIT_TIMEOUT, || {
             for namespace in TEST_NAMESPACES {
                 for (resource, _, count) in RESOURCES {
                     let actual = self.list(&collection_path(resource, namespace)?)?.len();
@@ -219,13 +219,13 @@ impl Kubernetes {
     fn fill_namespace(&self, namespace: &str) -> Result<()> {
         self.create(NAMESPACES_PATH, &named_object(namespace))?;
         // No controller removes this finalizer.
-        let finalizers = (namespace == STUCK).then_some(["example.com/operator"]);
+        let finalizers = (namespace == STUCK_NAMESPACE).then_some(["example.com/operator"]);
         let metadata = json!({"name": "blue", "finalizers": finalizers});
         let widget =
             json!({"apiVersion": "example.com/v1", "kind": "Widget", "metadata": metadata});
         // The API server serves a new definition only after a moment.
         let widgets = collection_path("widgets", namespace)?;
-        let widget = eventually(DEADLINE, || self.create(&widgets, &widget))?;
+        let widget = eventually(WAIT_TIMEOUT, || self.create(&widgets, &widget))?;
         let secrets = collection_path("secrets", namespace)?;
         self.create(&secrets, &owned_object("blue", &widget["metadata"]["uid"]))?;
         self.create(&secrets, &named_object("unwanted"))?;
@@ -258,21 +258,24 @@ impl Kubernetes {
     }
 
     fn delete_namespaces(&self, etcd: &Client) -> Result<()> {
-        block_on(self.0.delete(&format!("{NAMESPACES_PATH}/{COMPACTED}")))?;
-        self.await_removal(NAMESPACES_PATH, COMPACTED)?;
+        block_on(
+            self.0
+                .delete(&format!("{NAMESPACES_PATH}/{COMPACTED_NAMESPACE}")),
+        )?;
+        self.wait_for_removal(NAMESPACES_PATH, COMPACTED_NAMESPACE)?;
         let header = block_on(etcd.call(request::put("after the deletion", "")))?.header;
         block_on(etcd.call(request::compaction(header.unwrap_or_default().revision)))?;
 
-        for namespace in [DELETED, STUCK] {
+        for namespace in [DELETED_NAMESPACE, STUCK_NAMESPACE] {
             block_on(self.0.delete(&format!("{NAMESPACES_PATH}/{namespace}")))?;
         }
-        let unwanted = format!("{}/unwanted", collection_path("secrets", "default")?);
-        block_on(self.0.delete(&unwanted))?;
-        self.await_removal(NAMESPACES_PATH, DELETED)?;
-        eventually(DEADLINE, || {
+        let unwanted_path = format!("{}/unwanted", collection_path("secrets", "default")?);
+        block_on(self.0.delete(&unwanted_path))?;
+        self.wait_for_removal(NAMESPACES_PATH, DELETED_NAMESPACE)?;
+        eventually(WAIT_TIMEOUT, || {
             expect_objects(&self.objects()?, &Objects::new(), "after the deletion")
         })?;
-        let remaining = self.list(&collection_path("widgets", STUCK)?)?;
+        let remaining = self.list(&collection_path("widgets", STUCK_NAMESPACE)?)?;
         ensure!(
             remaining.len() == 1,
             "the finalizer did not hold its object"
@@ -282,14 +285,14 @@ impl Kubernetes {
 
     /// Waits until the controllers have removed garbage that is newer than every restored object. The garbage collector
     /// has then examined those objects, and the namespace controller has had the time to empty a whole namespace.
-    fn await_garbage_collection(&self) -> Result<()> {
+    fn wait_for_garbage_collection(&self) -> Result<()> {
         self.create(NAMESPACES_PATH, &named_object("garbage"))?;
         block_on(self.0.delete(&format!("{NAMESPACES_PATH}/garbage")))?;
-        self.await_removal(NAMESPACES_PATH, "garbage")?;
+        self.wait_for_removal(NAMESPACES_PATH, "garbage")?;
         for namespace in TEST_NAMESPACES {
             let secrets = collection_path("secrets", namespace)?;
             self.create(&secrets, &owned_object("orphan", &json!("no-such-uid")))?;
-            self.await_removal(&secrets, "orphan")?;
+            self.wait_for_removal(&secrets, "orphan")?;
         }
         Ok(())
     }
@@ -301,7 +304,7 @@ impl Kubernetes {
             let scale = json!({"metadata": {"name": "db", "namespace": namespace}, "spec": {"replicas": 3}});
             block_on(self.0.send(Method::PUT, &path, &scale))?;
         }
-        let after = eventually(DEADLINE, || {
+        let after = eventually(WAIT_TIMEOUT, || {
             let mut objects = self.objects()?;
             let total = objects.len();
             objects.retain(|path, _| !path.ends_with("db-2"));
@@ -314,8 +317,8 @@ impl Kubernetes {
         expect_objects(&after, before, "after scaling up")
     }
 
-    fn await_removal(&self, collection: &str, name: &str) -> Result<()> {
-        eventually(DEADLINE, || {
+    fn wait_for_removal(&self, collection: &str, name: &str) -> Result<()> {
+        eventually(WAIT_TIMEOUT, || {
             let exists = self
                 .list(collection)?
                 .iter()

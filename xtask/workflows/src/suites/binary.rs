@@ -146,11 +146,12 @@ mod tests {
             failure_reason(assertion),
             "Received unexpected error: no leader"
         );
-        let fatal = "    a_test.go:9: 1 is not 2\n        /go/b.go:2 +0x4d\n    logger.go:146: closing server...\n--- FAIL: TestA (0.05s)\n";
-        assert_eq!(failure_reason(fatal), "a_test.go:9: 1 is not 2");
-        let timed_out = "panic: test timed out after 4m0s\n\ngoroutine 1:\n\ta_test.go:9 +0x4e5\n";
+        let fatal_output = "    a_test.go:9: 1 is not 2\n        /go/b.go:2 +0x4d\n    logger.go:146: closing server...\n--- FAIL: TestA (0.05s)\n";
+        assert_eq!(failure_reason(fatal_output), "a_test.go:9: 1 is not 2");
+        let timeout_output =
+            "panic: test timed out after 4m0s\n\ngoroutine 1:\n\ta_test.go:9 +0x4e5\n";
         assert_eq!(
-            failure_reason(timed_out),
+            failure_reason(timeout_output),
             "panic: test timed out after 4m0s"
         );
     }

@@ -17,7 +17,7 @@ use crate::{
     workspace,
 };
 
-/// The Go module in `xtask/peers/`, whose `go_command.mod` pins the Kubernetes version.
+/// The Go module in `xtask/peers/`, whose `go.mod` pins the Kubernetes version.
 const MODULE: &str = "kubernetes";
 /// The tested packages, each with the name of its row in the table.
 const PACKAGES: [(&str, &str); 4] = [

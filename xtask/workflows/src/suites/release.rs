@@ -14,7 +14,7 @@ use crate::{go_etcd, workspace};
 /// The directory in which the `robustness` suite saves the data of failed tests.
 pub const FAILED_DIR: &str = "failed";
 /// Includes the output of all binaries in the test's output.
-const VERBOSE: (&str, &str) = ("EXPECT_DEBUG", "true");
+const VERBOSE_ENV_VAR: (&str, &str) = ("EXPECT_DEBUG", "true");
 
 /// The non-default server settings. The compatibility page explains each of them.
 fn settings(version: &str) -> [(&'static str, &str); 2] {
@@ -60,7 +60,7 @@ impl Release {
         let mut copy = workspace::command("cp -r --no-preserve=mode");
         workspace::run(copy.arg(certificates).arg(&self.dir))?;
         let mut env = vec![("RESULTS_DIR", self.dir.join(FAILED_DIR).into())];
-        let fixed_vars = settings(self.version).into_iter().chain([VERBOSE]);
+        let fixed_vars = settings(self.version).into_iter().chain([VERBOSE_ENV_VAR]);
         env.extend(fixed_vars.map(|(name, value)| (name, value.into())));
         Ok(TestBinary {
             path,

@@ -37,10 +37,10 @@ pub fn check(dir: &Path) -> Result<()> {
         .map(|request| (number(&request["Return"]), revision(request)))
         .collect();
     completions.sort_unstable();
-    let mut highest = 0;
+    let mut max_revision = 0;
     for (_, revision) in &mut completions {
-        highest = highest.max(*revision);
-        *revision = highest;
+        max_revision = max_revision.max(*revision);
+        *revision = max_revision;
     }
     for request in &requests {
         let call_time = number(&request["Call"]);
@@ -95,11 +95,11 @@ impl Changes {
         for event in responses.flat_map(|response| list(&response["Events"])) {
             let value = (event["Type"] == "put-operation").then(|| event["Value"].clone());
             let key = changes.0.entry(text(&event["Key"]).into()).or_default();
-            let recorded = key
+            let recorded_value = key
                 .entry(number(&event["Revision"]))
                 .or_insert_with(|| value.clone());
-            if *recorded != value {
-                bail!("watchers have seen {recorded:?} and {event}");
+            if *recorded_value != value {
+                bail!("watchers have seen {recorded_value:?} and {event}");
             }
         }
         Ok(changes)
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn responses_match_the_state_at_their_revision_and_never_go_back() {
+    fn responses_must_match_their_revision_and_revisions_must_not_decrease() {
         let history = [
             put(0, 2, 20),
             read(2, 2, 20, 2),

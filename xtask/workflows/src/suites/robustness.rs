@@ -145,9 +145,9 @@ pub fn robustness(
     }
     print_table(&results, |scenario| Some(&scenario.name), "scenario");
     print_table(&results, |scenario| scenario.fault.as_ref(), "fault");
-    let mixed = results.iter().filter(|scenario| scenario.is_mixed).count();
+    let mixed_count = results.iter().filter(|scenario| scenario.is_mixed).count();
     println!(
-        "\n{mixed} of {} with servers of etcd {previous_release}",
+        "\n{mixed_count} of {} with servers of etcd {previous_release}",
         results.len()
     );
     let passed = count(&results, ScenarioResult::Passed);
@@ -232,14 +232,14 @@ impl Scenario {
         let names: Vec<_> = [test, &self.name].into_iter().chain(fault).collect();
         let runs = fs::read_dir(failed_dir.join(names.join("/").replace('/', "_")));
         // Run directories are named after their timestamps.
-        let last = runs
+        let latest_run = runs
             .ok()
             .into_iter()
             .flatten()
             .flatten()
             .map(|run| run.path())
             .max();
-        match last.map(|dir| replay::check(&dir)) {
+        match latest_run.map(|dir| replay::check(&dir)) {
             None => {}
             Some(Ok(())) => self.details += "; the revisions explain all answers",
             Some(Err(error)) => {
@@ -386,8 +386,9 @@ FAIL
             details: details.into(),
             is_mixed,
         };
-        let slow = "Requiring minimal 100 qps, got 64 qps";
-        let both = format!("{slow}; Failed linearization, skipping further validation");
+        let slow_error = "Requiring minimal 100 qps, got 64 qps";
+        let both_errors =
+            format!("{slow_error}; Failed linearization, skipping further validation");
         assert_eq!(
             parse_scenarios(output, TEST),
             [
@@ -402,14 +403,14 @@ FAIL
                     "KubernetesLowTraffic/ClusterOfSize3",
                     "Kill",
                     ScenarioResult::Undecided,
-                    slow,
+                    slow_error,
                     true
                 ),
                 scenario(
                     "EtcdHighTraffic/ClusterOfSize3",
                     "MemberReplace",
                     ScenarioResult::Failed,
-                    &both,
+                    &both_errors,
                     false
                 ),
             ]

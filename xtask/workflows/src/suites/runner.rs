@@ -21,7 +21,7 @@ const CONCURRENCY: usize = 4;
 const SLOW_TESTS: [&str; 2] = ["TestMemberAdd", "TestMemberRemove"];
 /// The name prefix of the tests that require a watch latency below 150 ms. etcd also fails them under CPU load, so they run
 /// last, one at a time. Sampled runs exclude them, because those run concurrently with other checks.
-const NEEDS_IDLE_CORES: &str = "TestWatchDelay";
+const LATENCY_TEST_PREFIX: &str = "TestWatchDelay";
 /// Timeout for one test. Go then aborts it and shows what it is waiting for.
 const TEST_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -34,7 +34,7 @@ pub enum TestResult {
     Failed,
     /// The test skipped itself, because this machine or this build of etcd's binaries is missing something.
     Skipped,
-    /// The compatibility page says why.
+    /// The test does not apply to node-bin. The compatibility page gives the reason.
     NotApplicable,
 }
 
@@ -51,14 +51,14 @@ pub fn run(binary: &TestBinary, suite: &str, filter: &str, sample: Option<u64>) 
     }
     names.sort_by_key(|name| {
         (
-            name.starts_with(NEEDS_IDLE_CORES),
+            name.starts_with(LATENCY_TEST_PREFIX),
             !SLOW_TESTS.contains(name),
         )
     });
     let run_and_print = |(index, name): (usize, &str)| {
         let started = Instant::now();
-        let in_suite = || not_applicable_reason(page, &format!("{suite} {name}"));
-        let (verdict, reason) = match not_applicable_reason(page, name).or_else(in_suite) {
+        let suite_reason = || not_applicable_reason(page, &format!("{suite} {name}"));
+        let (verdict, reason) = match not_applicable_reason(page, name).or_else(suite_reason) {
             Some(reason) => (TestResult::NotApplicable, reason),
             None => run_one(binary, name)
                 .unwrap_or_else(|error| (TestResult::Failed, format!("{error:#}"))),
@@ -69,10 +69,10 @@ pub fn run(binary: &TestBinary, suite: &str, filter: &str, sample: Option<u64>) 
         (index, verdict)
     };
     let (sequential, concurrent): (Vec<_>, Vec<_>) = (names.iter().copied().enumerate())
-        .partition(|(_, name)| name.starts_with(NEEDS_IDLE_CORES));
-    let next = Mutex::new(concurrent.into_iter());
-    let take = || next.lock().ok()?.next();
-    let worker = || std::iter::from_fn(|| take().map(run_and_print)).collect::<Vec<_>>();
+        .partition(|(_, name)| name.starts_with(LATENCY_TEST_PREFIX));
+    let queue = Mutex::new(concurrent.into_iter());
+    let next_test = || queue.lock().ok()?.next();
+    let worker = || std::iter::from_fn(|| next_test().map(run_and_print)).collect::<Vec<_>>();
     let mut verdicts = thread::scope(|scope| {
         let workers = [(); CONCURRENCY].map(|()| scope.spawn(worker));
         let verdicts = workers.map(|worker| worker.join().ok().context("a test was lost"));
@@ -129,7 +129,7 @@ pub fn conclude(suites: &[(&str, Results)], dir: &Path) -> Result<()> {
 
 /// Half of the tests, without those that take minutes or need idle cores.
 fn sample_tests(mut names: Vec<&str>, seed: u64) -> Vec<&str> {
-    names.retain(|name| !SLOW_TESTS.contains(name) && !name.starts_with(NEEDS_IDLE_CORES));
+    names.retain(|name| !SLOW_TESTS.contains(name) && !name.starts_with(LATENCY_TEST_PREFIX));
     names.shuffle(&mut StdRng::seed_from_u64(seed));
     names.truncate(names.len().div_ceil(2));
     names
@@ -203,8 +203,8 @@ mod tests {
         ];
         let sample = |seed| sample_tests(names.clone(), seed);
         assert_eq!((sample(7).len(), sample(7)), (2, sample(7)));
-        let reached: std::collections::BTreeSet<_> = (0..20).flat_map(sample).collect();
-        assert_eq!(reached, ["TestA", "TestB", "TestC"].into());
+        let sampled_tests: std::collections::BTreeSet<_> = (0..20).flat_map(sample).collect();
+        assert_eq!(sampled_tests, ["TestA", "TestB", "TestC"].into());
     }
 
     #[test]

@@ -9,7 +9,7 @@ use rand::{Rng, SeedableRng, rngs::SmallRng, seq::SliceRandom};
 use super::Tree;
 use crate::mvcc::{
     Revision,
-    history::{History, RowShape, any_row},
+    history::{History, RowShape, placeholder_shape},
 };
 
 const KEYS: usize = 1_000_000;
@@ -22,7 +22,7 @@ trait Map: Default {
 
 impl Map for Tree {
     fn put(&mut self, key: &[u8], revision: Revision) {
-        Tree::put(self, key, revision, any_row);
+        Tree::put(self, key, revision, placeholder_shape);
     }
 
     fn lookup(&self, key: &[u8]) -> Option<Revision> {
@@ -33,7 +33,7 @@ impl Map for Tree {
 impl Map for BTreeMap<Box<[u8]>, History> {
     fn put(&mut self, key: &[u8], revision: Revision) {
         if let Some(history) = self.get_mut(key) {
-            history.put(revision, any_row);
+            history.put(revision, placeholder_shape);
         } else {
             self.insert(key.into(), History::created(revision, RowShape::default()));
         }
@@ -55,7 +55,7 @@ fn measure<M: Map>(name: &str, keys: &[Vec<u8>]) {
     let mut rng = SmallRng::seed_from_u64(1);
     let mut map = M::default();
     let mut main = 1;
-    let mut timed = |map: &mut M, step: &mut dyn FnMut(&mut M, i64)| {
+    let mut nanos_per_op = |map: &mut M, step: &mut dyn FnMut(&mut M, i64)| {
         let started = Instant::now();
         for _ in keys {
             main += 1;
@@ -65,14 +65,14 @@ fn measure<M: Map>(name: &str, keys: &[Vec<u8>]) {
     };
     let before = resident_bytes();
     let mut remaining_keys = keys.iter();
-    let create = timed(&mut map, &mut |map, main| {
+    let create = nanos_per_op(&mut map, &mut |map, main| {
         map.put(remaining_keys.next().unwrap(), Revision::new(main, 0));
     });
     let bytes = (resident_bytes() - before) / keys.len() as f64;
-    let lookup = timed(&mut map, &mut |map, _| {
+    let lookup = nanos_per_op(&mut map, &mut |map, _| {
         black_box(map.lookup(&keys[rng.random_range(0..keys.len())]));
     });
-    let update = timed(&mut map, &mut |map, main| {
+    let update = nanos_per_op(&mut map, &mut |map, main| {
         map.put(
             &keys[rng.random_range(0..keys.len())],
             Revision::new(main, 0),
@@ -87,14 +87,14 @@ fn measure<M: Map>(name: &str, keys: &[Vec<u8>]) {
 #[ignore = "a measurement, to be run alone and optimised"]
 fn index_benchmark() {
     let mut rng = SmallRng::seed_from_u64(2);
-    let name = |n| {
+    let pod_key = |n| {
         format!(
             "/registry/pods/namespace-{:03}/pod-{:08x}",
             n % 100,
             n * 7919
         )
     };
-    let mut keys: Vec<Vec<u8>> = (0..KEYS).map(|n| name(n).into_bytes()).collect();
+    let mut keys: Vec<Vec<u8>> = (0..KEYS).map(|n| pod_key(n).into_bytes()).collect();
     keys.shuffle(&mut rng);
     measure::<BTreeMap<Box<[u8]>, History>>("sorted map", &keys);
     measure::<Tree>("blocks", &keys);

@@ -7,7 +7,7 @@ use proptest::{collection::vec, prelude::*};
 use crate::mvcc::{
     KeyInterval, Revision,
     block::BLOCK_KEYS_MAX,
-    history::any_row,
+    history::placeholder_shape,
     index::{BelowFloor, Index},
     tree::{SHELF_BLOCKS_MAX, Tree},
 };
@@ -53,7 +53,7 @@ fn apply_step(index: &Index, step: &Step, main: i64) {
         Step::Put(first, keys, stride) => {
             for sub in 0..keys {
                 let key = long_key((first + sub * stride) % KEYS);
-                index.put(&key, Revision::new(main, sub), any_row);
+                index.put(&key, Revision::new(main, sub), placeholder_shape);
             }
         }
         Step::Delete(first, keys) => {
@@ -64,9 +64,9 @@ fn apply_step(index: &Index, step: &Step, main: i64) {
         }
         Step::Compact(revisions_back) => {
             assert!(index.raise_floor(main - revisions_back));
-            let mut resume = Some(Box::default());
-            while resume.is_some() {
-                resume = index.compact(main - revisions_back, resume, 100, &mut Vec::new());
+            let mut resume_key = Some(Box::default());
+            while resume_key.is_some() {
+                resume_key = index.compact(main - revisions_back, resume_key, 100, &mut Vec::new());
             }
         }
     }
@@ -90,12 +90,12 @@ proptest! {
                 let from = long_key(from);
                 let to = long_key(to);
                 for interval in [KeyInterval::Between(&from, &to), KeyInterval::From(&from), KeyInterval::One(&to)] {
-                    let mut scanned = 0;
+                    let mut scan_count = 0;
                     index.scan_heads(interval, end, |_, _| {
-                        scanned += 1;
+                        scan_count += 1;
                         ControlFlow::Continue(())
                     }).unwrap();
-                    prop_assert_eq!(count(&index, interval, end).0, scanned);
+                    prop_assert_eq!(count(&index, interval, end).0, scan_count);
                 }
             }
         }
@@ -108,19 +108,23 @@ fn a_count_visits_only_boundary_blocks_and_blocks_that_gained_or_lost_keys() {
     let index = Index::new(Tree::default());
     for (main, stride) in [(2, 1), (3, 100)] {
         for key in (0..keys as u32).step_by(stride) {
-            index.put(&key.to_be_bytes(), Revision::new(main, key), any_row);
+            index.put(
+                &key.to_be_bytes(),
+                Revision::new(main, key),
+                placeholder_shape,
+            );
         }
     }
     let rest = KeyInterval::From(&5u32.to_be_bytes());
     let one_descent = SHELF_BLOCKS_MAX + BLOCK_KEYS_MAX;
-    let (counted, work) = count(&index, rest, Revision::after(2));
-    assert_eq!(counted, keys - 5);
+    let (key_count, work) = count(&index, rest, Revision::after(2));
+    assert_eq!(key_count, keys - 5);
     assert!(work <= one_descent, "{work}");
 
     let middle = KeyInterval::One(&(keys as u32 / 2).to_be_bytes());
     index.delete(middle, Revision::new(4, 0), |_, _, _| {});
     assert_eq!(count(&index, rest, Revision::after(4)), (keys - 6, work));
-    let (counted, work) = count(&index, rest, Revision::after(2));
-    assert_eq!(counted, keys - 5);
+    let (key_count, work) = count(&index, rest, Revision::after(2));
+    assert_eq!(key_count, keys - 5);
     assert!(work <= 2 * one_descent, "{work}");
 }

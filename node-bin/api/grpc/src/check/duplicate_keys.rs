@@ -103,8 +103,8 @@ impl<'a> Walk<'a> {
                 return Err(ApplyError::DuplicateKey);
             }
         }
-        let deletes = |enclosing: &Enclosing<'_>| enclosing.deletions.contains(key);
-        if self.has_deletions && self.enclosing.iter().any(deletes) {
+        let deletes_key = |enclosing: &Enclosing<'_>| enclosing.deletions.contains(key);
+        if self.has_deletions && self.enclosing.iter().any(deletes_key) {
             return Err(ApplyError::DuplicateKey);
         }
         Ok(())

@@ -34,7 +34,7 @@ fn responses_are_split_at_their_prefixes() {
 }
 
 #[tokio::test]
-async fn messages_are_decoded_from_any_chunks() {
+async fn messages_are_decoded_regardless_of_chunk_boundaries() {
     let lengths = [0_u32, 3, 300, 0, 1];
     let body: Vec<u8> = lengths
         .iter()
@@ -51,7 +51,7 @@ async fn messages_are_decoded_from_any_chunks() {
 }
 
 #[tokio::test]
-async fn a_unary_message_is_decoded_from_any_chunks() {
+async fn a_unary_message_is_decoded_regardless_of_chunk_boundaries() {
     let message = framed(300, &[9; 300]);
     for size in [1, 4, 5, 6, 100, 305] {
         let mut reader = reader(message.chunks(size).collect(), 300);

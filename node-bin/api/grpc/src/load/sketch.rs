@@ -27,7 +27,7 @@ pub(crate) struct Sketch<K> {
 }
 
 /// A sketch that has been reduced for storage.
-pub(super) struct Sealed<K> {
+pub(super) struct SealedSketch<K> {
     pub counters: Box<[(K, Counter)]>,
     error: u64,
 }
@@ -54,17 +54,17 @@ impl<K: Copy + Eq + Hash> Sketch<K> {
         self.add_counter(key, Counter { counts, credit });
     }
 
-    pub(super) fn merge(&mut self, other: &Sealed<K>) {
+    pub(super) fn merge(&mut self, other: &SealedSketch<K>) {
         self.error += other.error;
         for (key, counter) in &other.counters {
             self.add_counter(key, *counter);
         }
     }
 
-    pub(super) fn seal(mut self) -> Sealed<K> {
+    pub(super) fn seal(mut self) -> SealedSketch<K> {
         // Copy the counters, because shrinking an allocation need not release any memory.
         let counters = self.take_heaviest(SEALED_KEYS).as_slice().into();
-        Sealed {
+        SealedSketch {
             counters,
             error: self.error,
         }
@@ -100,12 +100,12 @@ impl<K: Copy + Eq + Hash> Sketch<K> {
         counters.extend(self.counters.drain());
         if counters.len() > count {
             counters.select_nth_unstable_by_key(count, |(_, counter)| Reverse(counter.credit));
-            let deducted = counters[count].1.credit;
+            let deduction = counters[count].1.credit;
             counters.truncate(count);
             for (_, counter) in &mut counters {
-                counter.credit -= deducted;
+                counter.credit -= deduction;
             }
-            self.error += deducted;
+            self.error += deduction;
         }
         counters
     }

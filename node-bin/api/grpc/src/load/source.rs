@@ -12,7 +12,7 @@ pub(crate) type Prefix = InlineName<GROUP_BYTES_MAX>;
 /// The start of a user name.
 pub(crate) type User = InlineName<48>;
 
-/// Where load comes from, and what it is aimed at.
+/// The origin of some load (client and user) and its target (method and key prefix).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Source {
     /// IPv4 addresses are mapped. The port is omitted, so that a client's connections count together.
@@ -70,7 +70,7 @@ impl<const N: usize> InlineName<N> {
         new
     }
 
-    /// Like [`new`](Self::new), but in place. The name must be empty so far.
+    /// Like [`new`](Self::new), but in place. `self` must still be empty.
     #[inline]
     pub(crate) fn fill(&mut self, name: &[u8]) {
         debug_assert_eq!(self.len, 0);

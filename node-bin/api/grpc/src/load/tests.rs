@@ -30,16 +30,19 @@ fn assert_bounds<K: Copy + Debug + Eq + Hash>(
     requests: &[(Source, u64)],
     key_fn: fn(&Source) -> K,
 ) {
-    let mut exact = HashMap::<K, u64>::new();
+    let mut exact_weights = HashMap::<K, u64>::new();
     for (source, weight) in requests {
-        *exact.entry(key_fn(source)).or_default() += weight;
+        *exact_weights.entry(key_fn(source)).or_default() += weight;
     }
     let (heaviest, error) = sketch.into_heaviest();
     let mut heaviest: HashMap<K, Counts> = heaviest.collect();
-    assert!(error * 65 <= exact.values().sum());
-    for (key, weight) in exact {
-        let counted = heaviest.remove(&key).unwrap_or_default().weight;
-        assert!((counted..=counted + error).contains(&weight), "{key:?}");
+    assert!(error * 65 <= exact_weights.values().sum());
+    for (key, weight) in exact_weights {
+        let counted_weight = heaviest.remove(&key).unwrap_or_default().weight;
+        assert!(
+            (counted_weight..=counted_weight + error).contains(&weight),
+            "{key:?}"
+        );
     }
     assert!(heaviest.is_empty());
 }

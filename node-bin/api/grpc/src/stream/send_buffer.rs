@@ -48,8 +48,8 @@ impl<A: Message> Encode for &A {
 
 /// The send buffer between a handler and the response body.
 pub(super) struct SendBuffer {
-    /// `NeedsPermit` once the RPC has ended.
-    unsent: Mutex<Option<Unsent>>,
+    /// `None` once the RPC has ended.
+    unsent: Mutex<Option<UnsentFrames>>,
     /// Wakes the task that polls the response body. No waker is registered while the body itself is polling the
     /// handler.
     pub(super) body_waker: AtomicWaker,
@@ -65,7 +65,7 @@ pub(super) struct SendBuffer {
 }
 
 #[derive(Default)]
-pub(super) struct Unsent {
+pub(super) struct UnsentFrames {
     /// Encoded messages with their prefixes.
     pub(super) frames: BytesMut,
     /// The memory permit for these messages, if one was needed. Once the client port takes the messages, it charges the
@@ -74,7 +74,7 @@ pub(super) struct Unsent {
 }
 
 /// How many of the responses fit into the buffer.
-pub(super) enum Appended<'a> {
+pub(super) enum AppendOutcome<'a> {
     All,
     /// The buffer filled up before all responses were appended.
     Partial,
@@ -86,7 +86,7 @@ pub(super) enum Appended<'a> {
 impl SendBuffer {
     pub(super) fn new(method: Arc<MethodMetrics>) -> SendBuffer {
         SendBuffer {
-            unsent: Mutex::new(Some(Unsent::default())),
+            unsent: Mutex::new(Some(UnsentFrames::default())),
             body_waker: AtomicWaker::new(),
             space_available: Notify::new(),
             method,
@@ -129,7 +129,7 @@ impl SendBuffer {
             let mut unsent = self.unsent.lock();
             let unsent = unsent.as_mut().ok_or(ServerError::Canceled)?;
             if unsent.frames.is_empty() {
-                *unsent = Unsent { frames, permit };
+                *unsent = UnsentFrames { frames, permit };
                 break;
             }
         }
@@ -142,22 +142,22 @@ impl SendBuffer {
         &self,
         responses: &mut Peekable<impl Iterator<Item = impl Encode>>,
         granted_permit: Option<Permit>,
-    ) -> Result<Appended<'_>> {
+    ) -> Result<AppendOutcome<'_>> {
         let mut unsent = self.unsent.lock();
-        let Unsent { frames, permit } = unsent.as_mut().ok_or(ServerError::Canceled)?;
+        let UnsentFrames { frames, permit } = unsent.as_mut().ok_or(ServerError::Canceled)?;
         *permit = permit.take().or(granted_permit);
         let mut count = 0;
         let mut bytes = 0;
-        let appended = loop {
+        let outcome = loop {
             let Some(length) = responses.peek().map(Encode::encoded_len) else {
-                break Appended::All;
+                break AppendOutcome::All;
             };
             if !frames.is_empty() {
                 if frames.len().max(length) >= UNSENT_BYTES_MAX {
-                    break Appended::Partial;
+                    break AppendOutcome::Partial;
                 }
             } else if let (None, Some(account)) = (&permit, self.account_if_permit_needed(length)) {
-                break Appended::NeedsPermit(account, length);
+                break AppendOutcome::NeedsPermit(account, length);
             }
             if let Some(response) = responses.next() {
                 if frames.is_empty() && length < UNSENT_BYTES_MAX && responses.peek().is_some() {
@@ -170,7 +170,7 @@ impl SendBuffer {
             bytes += length;
         };
         self.record_sent(count, bytes);
-        Ok(appended)
+        Ok(outcome)
     }
 
     fn is_empty(&self) -> bool {
@@ -181,7 +181,7 @@ impl SendBuffer {
     }
 
     /// Takes the whole buffer.
-    pub(super) fn take(&self) -> Unsent {
+    pub(super) fn take(&self) -> UnsentFrames {
         let unsent = self.unsent.lock().as_mut().map(std::mem::take);
         let unsent = unsent.unwrap_or_default();
         if !unsent.frames.is_empty() {

@@ -88,11 +88,11 @@ async fn send(router: Router, request: http::Request<Body>) -> HttpResponse {
 fn endpoints(state: Arc<FakeMember>) -> Endpoints<FakeMember> {
     let metrics = Metrics::new().unwrap();
     let features = FeatureGates::default();
-    let server = ServerMetrics::register(metrics.recorder(), version::ANNOUNCED, &features);
+    let server_metrics = ServerMetrics::register(metrics.recorder(), version::ANNOUNCED, &features);
     Endpoints {
         state,
         metrics,
-        server: Arc::new(server),
+        server: Arc::new(server_metrics),
     }
 }
 
@@ -149,7 +149,7 @@ async fn health_reports_the_first_problem() {
             format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n"),
         )
     };
-    let alarmed = |alarms: &[AlarmType]| FakeMember {
+    let member_with_alarms = |alarms: &[AlarmType]| FakeMember {
         alarms: alarms.to_vec(),
         ..FakeMember::default()
     };
@@ -157,20 +157,24 @@ async fn health_reports_the_first_problem() {
     let corrupt = AlarmType::Corrupt;
     assert_eq!(get(FakeMember::default(), "/health").await, healthy);
     assert_eq!(
-        get(alarmed(&[no_space]), "/health").await,
+        get(member_with_alarms(&[no_space]), "/health").await,
         unhealthy("ALARM NOSPACE")
     );
     assert_eq!(
-        get(alarmed(&[no_space]), "/health?exclude=NOSPACE").await,
+        get(member_with_alarms(&[no_space]), "/health?exclude=NOSPACE").await,
         healthy
     );
     assert_eq!(
-        get(alarmed(&[no_space, corrupt]), "/health?exclude=NOSPACE").await,
+        get(
+            member_with_alarms(&[no_space, corrupt]),
+            "/health?exclude=NOSPACE"
+        )
+        .await,
         unhealthy("ALARM CORRUPT")
     );
     assert_eq!(
         get(
-            alarmed(&[no_space, corrupt]),
+            member_with_alarms(&[no_space, corrupt]),
             "/health?exclude=NOSPACE&exclude=CORRUPT"
         )
         .await,
@@ -186,12 +190,12 @@ async fn health_reports_the_first_problem() {
         unhealthy("RAFT NO LEADER")
     );
     assert_eq!(get(isolated(), "/health?serializable=true").await, healthy);
-    let slow = FakeMember {
+    let member_without_quorum = FakeMember {
         has_quorum: false,
         ..FakeMember::default()
     };
     assert_eq!(
-        get(slow, "/health?serializable=false").await,
+        get(member_without_quorum, "/health?serializable=false").await,
         unhealthy("RANGE ERROR:etcdserver: request timed out")
     );
 }
@@ -234,8 +238,11 @@ async fn readyz_reports_each_check() {
                   [-]linearizable_read failed: etcdserver: request timed out\n\
                   [-]non_learner failed: not supported for learner\n\n";
     assert_eq!(get(unhealthy(), "/readyz").await, (503, report.into()));
-    let excluded = "/readyz?exclude=data_corruption&exclude=linearizable_read&exclude=non_learner&exclude=nope";
-    assert_eq!(get(unhealthy(), excluded).await, (200, "ok\n".into()));
+    let path_with_exclusions = "/readyz?exclude=data_corruption&exclude=linearizable_read&exclude=non_learner&exclude=nope";
+    assert_eq!(
+        get(unhealthy(), path_with_exclusions).await,
+        (200, "ok\n".into())
+    );
     assert_eq!(get(unhealthy(), "/readyz/non_learner").await.0, 503);
     assert_eq!(
         get(unhealthy(), "/readyz/serializable_read?verbose").await,
@@ -350,8 +357,12 @@ async fn unknown_hosts_are_rejected() {
 
 #[tokio::test]
 async fn cors_headers_name_the_allowed_origin() {
-    let open = router(FakeMember::default(), &["*"], &["*"]);
-    let response = send(open.clone(), request("OPTIONS", "/health", &[])).await;
+    let unrestricted_router = router(FakeMember::default(), &["*"], &["*"]);
+    let response = send(
+        unrestricted_router.clone(),
+        request("OPTIONS", "/health", &[]),
+    )
+    .await;
     assert_eq!(
         (
             response.status,
@@ -360,10 +371,10 @@ async fn cors_headers_name_the_allowed_origin() {
         ),
         (200, "", "*")
     );
-    let limited = router(FakeMember::default(), &["*"], &["http://x:1"]);
+    let restricted_router = router(FakeMember::default(), &["*"], &["http://x:1"]);
     let get_from_origin = async |origin| {
         send(
-            limited.clone(),
+            restricted_router.clone(),
             request("GET", "/health", &[("origin", origin)]),
         )
         .await
@@ -374,9 +385,12 @@ async fn cors_headers_name_the_allowed_origin() {
             .header("access-control-allow-origin"),
         "http://x:1"
     );
-    let other = get_from_origin("http://y:1").await;
+    let other_origin_response = get_from_origin("http://y:1").await;
     assert_eq!(
-        (other.status, other.header("access-control-allow-origin")),
+        (
+            other_origin_response.status,
+            other_origin_response.header("access-control-allow-origin")
+        ),
         (200, "")
     );
 }

@@ -9,11 +9,11 @@ use bytes::{Buf, Bytes, BytesMut};
 #[derive(Debug)]
 pub(crate) struct DocumentSplitter {
     /// Bytes not yet returned as a document.
-    received: BytesMut,
+    buffer: BytesMut,
     /// Maximum document size, in bytes.
     max_bytes: usize,
-    /// Number of bytes in `received` that have been scanned.
-    scanned: usize,
+    /// Number of bytes in `buffer` that have been scanned.
+    scanned_len: usize,
     /// Number of open objects and arrays at the scan position.
     depth: usize,
     /// Whether the scan position is inside a string.
@@ -46,9 +46,9 @@ impl DocumentSplitter {
     /// Creates a splitter for documents of up to `max_bytes` bytes.
     pub(crate) fn new(max_bytes: usize) -> DocumentSplitter {
         DocumentSplitter {
-            received: BytesMut::new(),
+            buffer: BytesMut::new(),
             max_bytes,
-            scanned: 0,
+            scanned_len: 0,
             depth: 0,
             state: LexerState::OutsideString,
         }
@@ -56,17 +56,17 @@ impl DocumentSplitter {
 
     /// Adds a chunk of the body.
     pub(crate) fn push(&mut self, chunk: &[u8]) {
-        self.received.extend_from_slice(chunk);
+        self.buffer.extend_from_slice(chunk);
     }
 
     /// Number of bytes that have not been returned as a document yet.
     pub(crate) fn unread_bytes(&self) -> usize {
-        self.received.len()
+        self.buffer.len()
     }
 
     /// Copies the remaining bytes to a new buffer, so that they do not keep a large document's buffer alive.
     pub(crate) fn shrink(&mut self) {
-        self.received = BytesMut::from(&self.received[..]);
+        self.buffer = BytesMut::from(&self.buffer[..]);
     }
 
     /// Returns the next document, or `None` if it has not fully arrived yet.
@@ -75,19 +75,19 @@ impl DocumentSplitter {
     /// Returns `NotAnObject` or `TooLarge`, after which the rest of the body cannot be read.
     pub(crate) fn next(&mut self) -> Result<Option<Bytes>, SplitError> {
         if self.depth == 0 {
-            let whitespace_len = self.received.len() - self.received.trim_ascii_start().len();
-            self.received.advance(whitespace_len);
-            match self.received.first() {
+            let whitespace_len = self.buffer.len() - self.buffer.trim_ascii_start().len();
+            self.buffer.advance(whitespace_len);
+            match self.buffer.first() {
                 None => return Ok(None),
                 Some(b'{') => {}
                 Some(_) => return Err(SplitError::NotAnObject),
             }
         }
-        while let Some(byte) = self.received.get(self.scanned) {
-            if self.scanned == self.max_bytes {
+        while let Some(byte) = self.buffer.get(self.scanned_len) {
+            if self.scanned_len == self.max_bytes {
                 return Err(SplitError::TooLarge(self.max_bytes));
             }
-            self.scanned += 1;
+            self.scanned_len += 1;
             self.state = match (self.state, byte) {
                 (LexerState::OutsideString, b'"') => LexerState::InString,
                 (LexerState::OutsideString, b'{' | b'[') => {
@@ -97,7 +97,7 @@ impl DocumentSplitter {
                 (LexerState::OutsideString, b'}' | b']') => {
                     self.depth -= 1;
                     if self.depth == 0 {
-                        let document = self.received.split_to(std::mem::take(&mut self.scanned));
+                        let document = self.buffer.split_to(std::mem::take(&mut self.scanned_len));
                         return Ok(Some(document.freeze()));
                     }
                     LexerState::OutsideString
@@ -116,7 +116,7 @@ impl DocumentSplitter {
     /// # Errors
     /// Returns `Truncated` if it did.
     pub(crate) fn finish(&self) -> Result<(), SplitError> {
-        if self.received.is_empty() {
+        if self.buffer.is_empty() {
             Ok(())
         } else {
             Err(SplitError::Truncated)
@@ -129,21 +129,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn documents_are_found_in_any_chunks() {
+    fn documents_are_split_regardless_of_chunk_boundaries() {
         let body = br#" {"a":"}{\"\\"}{}
             {"b":[{"c":"]"},[]]} "#;
         for size in 1..=body.len() {
             let mut splitter = DocumentSplitter::new(100);
-            let mut found = Vec::new();
+            let mut documents = Vec::new();
             for chunk in body.chunks(size) {
                 splitter.push(chunk);
                 while let Some(document) = splitter.next().unwrap() {
-                    found.push(document);
+                    documents.push(document);
                 }
             }
             assert_eq!(splitter.finish(), Ok(()));
             assert_eq!(
-                found,
+                documents,
                 [&br#"{"a":"}{\"\\"}"#[..], b"{}", br#"{"b":[{"c":"]"},[]]}"#]
             );
         }

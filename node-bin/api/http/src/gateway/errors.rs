@@ -24,9 +24,9 @@ pub struct ErrorFormat {
 
 impl ErrorFormat {
     /// Returns the format for a member that announces this version.
-    pub fn for_version(announced: Version) -> ErrorFormat {
+    pub fn for_version(version: Version) -> ErrorFormat {
         ErrorFormat {
-            has_v3_5_fields: (announced.major, announced.minor) < (3, 6),
+            has_v3_5_fields: (version.major, version.minor) < (3, 6),
         }
     }
 

@@ -80,13 +80,13 @@ impl Writer {
             return self.bytes.into();
         }
         let mut message = Vec::with_capacity(self.bytes.len() + self.prefix_bytes);
-        let mut copied = 0;
+        let mut copied_len = 0;
         for (position, length) in self.nested {
-            message.extend_from_slice(&self.bytes[copied..position]);
+            message.extend_from_slice(&self.bytes[copied_len..position]);
             encode_varint(length as u64, &mut message);
-            copied = position;
+            copied_len = position;
         }
-        message.extend_from_slice(&self.bytes[copied..]);
+        message.extend_from_slice(&self.bytes[copied_len..]);
         message.into()
     }
 }

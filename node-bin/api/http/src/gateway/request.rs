@@ -86,20 +86,20 @@ impl RequestReader {
         let mut body = body.into_data_stream();
         let mut json = BytesMut::new();
         let mut permit = None;
-        let expected = content_length
+        let expected_len = content_length
             .unwrap_or(ASSUMED_DOCUMENT_BYTES)
             .min(self.max_json_bytes());
         loop {
             if permit.is_none() && content_length.unwrap_or(json.len()) > UNCOUNTED_BYTES_MAX {
                 if let Err(error) = permit
-                    .insert(RequestPermit::new(&self.account, expected))
+                    .insert(RequestPermit::new(&self.account, expected_len))
                     .granted()
                     .await
                 {
                     let _ = timeout(BODY_TIMEOUT, self.discard(body)).await;
                     return Err(error);
                 }
-                json.reserve(content_length.map_or(0, |_| expected));
+                json.reserve(content_length.map_or(0, |_| expected_len));
             }
             let chunk = timeout(BODY_TIMEOUT, next_chunk(&mut body, &mut permit, json.len())).await;
             let Some(chunk) = chunk.map_err(|_| ServerError::DeadlineExceeded)?? else {
@@ -110,7 +110,7 @@ impl RequestReader {
             }
             json.extend_from_slice(&chunk);
             if let Some(permit) = &mut permit {
-                permit.resize(expected.max(json.len()));
+                permit.resize(expected_len.max(json.len()));
             }
         }
         if let Some(permit) = &mut permit {
@@ -184,13 +184,13 @@ impl RequestReader {
     }
 }
 
-/// Reads the next chunk of a body. `received` is the length of the current document so far.
+/// Reads the next chunk of a body. `received_bytes` is the length of the current document so far.
 async fn next_chunk(
     body: &mut BodyDataStream,
     permit: &mut Option<RequestPermit>,
-    received: usize,
+    received_bytes: usize,
 ) -> Result<Option<Bytes>> {
-    let stalled = OptionFuture::from(permit.as_mut().map(|permit| permit.stalled(received)));
+    let stalled = OptionFuture::from(permit.as_mut().map(|permit| permit.stalled(received_bytes)));
     tokio::select! {
         biased;
         chunk = body.next() => chunk.transpose().map_err(|_| ServerError::Canceled),

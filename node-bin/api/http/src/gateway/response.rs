@@ -51,12 +51,12 @@ pub(crate) async fn unary(
         let mut json = Vec::with_capacity(estimate_json_bytes(size));
         to_json::write(message, &framed, &mut json).map(|()| json)
     };
-    let converted = if size <= MAX_INLINE_BYTES {
+    let result = if size <= MAX_INLINE_BYTES {
         Ok(convert())
     } else {
         offload.compute(convert).await
     };
-    let json = converted?.map_err(internal_error)?;
+    let json = result?.map_err(internal_error)?;
     if is_chunked && json.len() > UNCHUNKED_BYTES_MAX {
         return Ok(chunked(stream::iter([Ok(json.into())])));
     }
@@ -67,7 +67,7 @@ pub(crate) async fn unary(
     )))
 }
 
-/// Like [`in_chunks`], but first joins the chunks for as long as the memory budget can spare the room.
+/// Like [`incremental`], but first joins the chunks for as long as the memory budget can spare the room.
 pub(crate) async fn coalesced(
     message: &'static Message,
     chunks: ChunkedResponse,
@@ -84,15 +84,15 @@ pub(crate) async fn coalesced(
     };
     let mut json = Vec::new();
     if !reserve(&mut json, estimate_json_bytes(chunks.length())) {
-        return Ok(in_chunks(message, chunks));
+        return Ok(incremental(message, chunks));
     }
     let mut rest = json_chunks(message, chunks).boxed().fuse();
-    let mut excess = None;
+    let mut overflow_chunk = None;
     while let Some(chunk) = rest.try_next().await? {
         // The estimate is too low for small keys and values.
         let length = json.len() + chunk.len();
         if length > json.capacity() && !reserve(&mut json, length + length / 4) {
-            excess = Some(chunk);
+            overflow_chunk = Some(chunk);
             break;
         }
         json.extend_from_slice(&chunk);
@@ -104,13 +104,15 @@ pub(crate) async fn coalesced(
         Ok(json.into())
     });
     Ok(chunked(
-        first.chain(stream::iter(excess.map(Ok))).chain(rest),
+        first
+            .chain(stream::iter(overflow_chunk.map(Ok)))
+            .chain(rest),
     ))
 }
 
 /// Builds the response for a unary RPC whose message is read in chunks. An error aborts the body, because the HTTP
 /// status has already been sent.
-pub(crate) fn in_chunks(message: &'static Message, chunks: ChunkedResponse) -> Response<Body> {
+pub(crate) fn incremental(message: &'static Message, chunks: ChunkedResponse) -> Response<Body> {
     chunked(json_chunks(message, chunks))
 }
 
@@ -136,7 +138,7 @@ fn chunked(
 pub(crate) async fn stream(
     message: &'static Message,
     mut reply: Box<ReplyStream>,
-    errors: ErrorFormat,
+    error_format: ErrorFormat,
     offload: &Offload,
     account: Account,
 ) -> Response<Body> {
@@ -145,7 +147,7 @@ pub(crate) async fn stream(
         Next::End(Ok(())) => {
             return Response::new(Body::from_stream(empty::<Result<Bytes, Infallible>>()));
         }
-        Next::End(Err(error)) => return errors.stream_response(&error),
+        Next::End(Err(error)) => return error_format.stream_response(&error),
     };
     let lines = Lines {
         message,
@@ -158,7 +160,7 @@ pub(crate) async fn stream(
         let mut lines = lines?;
         let (line, rest) = match lines.next().await {
             Ok(line) => (line?, Some(lines)),
-            Err(error) => (errors.error_line(&error), None),
+            Err(error) => (error_format.error_line(&error), None),
         };
         Some((Ok(line.into()), rest))
     });
@@ -319,8 +321,8 @@ mod tests {
         let account = account();
         let message = method("watch").unwrap().response;
         let reply = reply_stream(responses.into(), Ok(()));
-        let errors = ErrorFormat::default();
-        let response = stream(message, reply, errors, &offload, account.clone()).await;
+        let error_format = ErrorFormat::default();
+        let response = stream(message, reply, error_format, &offload, account.clone()).await;
 
         let mut body = response.into_body();
         let first = body.frame().await.unwrap().unwrap();

@@ -20,7 +20,7 @@ kvstore::pb::with_method_table!(routes);
 /// Looks up the method for a path under `/v3/`.
 pub(crate) fn method(path: &str) -> Option<&'static Method> {
     let (_, method) = ROUTES.iter().find(|(route, _)| *route == path)?;
-    METHODS.iter().find(|known| known.path == *method)
+    METHODS.iter().find(|candidate| candidate.path == *method)
 }
 
 #[cfg(test)]
@@ -32,18 +32,18 @@ mod tests {
 
     #[test]
     fn every_grpc_method_has_a_gateway_path() {
-        let routed: BTreeSet<_> = ROUTES
+        let routed_methods: BTreeSet<_> = ROUTES
             .iter()
             .map(|(path, _)| method(path).expect(path).path)
             .collect();
-        let known = methods::METHODS.iter().map(|(path, _)| *path);
+        let grpc_methods = methods::METHODS.iter().map(|(path, _)| *path);
         // Like etcd's gateway, this one omits the services that are not part of etcd's API, and RangeStream, whose
         // parts are of no use to a REST client.
-        let known: BTreeSet<_> = known
+        let grpc_methods: BTreeSet<_> = grpc_methods
             .filter(|path| !path.starts_with("/grpc.") && !path.starts_with("/nodebinpb."))
             .filter(|path| !path.ends_with("/RangeStream"))
             .collect();
-        assert_eq!(routed, known);
+        assert_eq!(routed_methods, grpc_methods);
         assert!(method("kv/nope").is_none() && method("kv/range/").is_none());
     }
 }

@@ -22,17 +22,17 @@ async fn gateway_post(server: &Server, path: &str, body: &str) -> String {
 #[tokio::test]
 async fn an_http1_put_waits_for_the_window_but_idle_clients_and_urgent_rpcs_do_not() {
     let server = Server::with_small_budget(NEVER, NEVER).await;
-    let window = server.exhaust_budget(Kind::Proposal);
+    let window_permits = server.exhaust_budget(Kind::Proposal);
     let other_requests = async {
         until(|| server.in_flight("waiting", "proposal") == 1).await;
         server.client().await.put("k", "quiet").await.unwrap();
-        let unlocked = gateway_post(&server, "lock/unlock", r#"{"key":"bA=="}"#).await;
+        let unlock_response = gateway_post(&server, "lock/unlock", r#"{"key":"bA=="}"#).await;
         assert_eq!(server.in_flight("waiting", "proposal"), 1);
-        drop(window);
-        unlocked
+        drop(window_permits);
+        unlock_response
     };
-    let (put, unlocked) = tokio::join!(gateway_put(&server, "dg=="), other_requests);
-    for response in [put, unlocked] {
+    let (put, unlock_response) = tokio::join!(gateway_put(&server, "dg=="), other_requests);
+    for response in [put, unlock_response] {
         assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     }
     server.stop_when_drained().await;
@@ -59,8 +59,8 @@ async fn server_with_keys(keys: usize, value: &str) -> Server {
     budget.bytes = 32 << 20;
     let server = Server::with_budget("simple", service_options(), server_options(), budget).await;
     let puts = (0..keys).map(|key| request::put(format!("k{key}"), value));
-    let fill = testkit::internal!(txn = request::txn(puts));
-    server.member.apply(fill).unwrap();
+    let fill_request = testkit::internal!(txn = request::txn(puts));
+    server.member.apply(fill_request).unwrap();
     server
 }
 
@@ -83,14 +83,14 @@ async fn a_large_response_is_one_chunk_unless_the_budget_is_low() {
     assert_eq!(range_chunks(&server, "").await.len(), 1);
     let joined = range_chunks(&server, "bA==").await;
     assert_eq!(joined.len(), 1);
-    let used = server
+    let permit = server
         .in_flight
         .local_account()
         .charge(Kind::Whole, 2 << 20);
     let chunked = range_chunks(&server, "bA==").await;
     assert!(chunked.len() > 1);
     assert!(chunked.concat() == joined[0]);
-    drop(used);
+    drop(permit);
     server.stop_when_drained().await;
 }
 

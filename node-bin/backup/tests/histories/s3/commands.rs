@@ -83,14 +83,14 @@ async fn sixteen_segments_are_read_or_deleted_at_a_time() {
 #[tokio::test]
 async fn bucket_errors_are_retried_and_never_suggest_exporting_an_older_state() {
     let (service, member, mut archive, history) = upload_history().await;
-    let middle = format!("/log/{:020}", history.segments[20].0.first);
+    let middle_segment_path = format!("/log/{:020}", history.segments[20].0.first);
     let mut errors = vec![
         (400, "ExpiredToken"),
         (403, "InvalidAccessKeyId"),
         (404, ""),
     ];
     errors.extend([(503, "SlowDown"); 5]);
-    let failing_path = middle.clone();
+    let failing_path = middle_segment_path.clone();
     service.intercept(move |request| {
         let error = errors.pop_if(|_| request.path.contains(&failing_path));
         error.map(|(status, code)| error_response(status, code))
@@ -103,7 +103,7 @@ async fn bucket_errors_are_retried_and_never_suggest_exporting_an_older_state() 
 
     archive.retry_deadline = Duration::from_millis(10);
     service.intercept(move |request| {
-        (request.path.contains(&middle)).then(|| error_response(500, "InternalError"))
+        (request.path.contains(&middle_segment_path)).then(|| error_response(500, "InternalError"))
     });
     let error = export_before_base(&archive).unwrap_err().to_string();
     assert!(error.ends_with("returned 500 InternalError: no"), "{error}");
@@ -135,11 +135,11 @@ async fn commands_tolerate_a_concurrent_prune_at_any_stage() {
     let (service, member, archive, history) = upload_history().await;
     let all_objects = service.objects.lock().clone();
     let anchor = history.bases[1].0.index;
-    let planned = archive.plan_removals(u64::MAX).unwrap();
-    for deleted in [1, 2, 20, planned[0].objects.len()] {
+    let planned_removals = archive.plan_removals(u64::MAX).unwrap();
+    for deleted_objects in [1, 2, 20, planned_removals[0].objects.len()] {
         *service.objects.lock() = all_objects.clone();
         let mut removal = archive.plan_removals(u64::MAX).unwrap().remove(0);
-        removal.objects.truncate(deleted);
+        removal.objects.truncate(deleted_objects);
         archive.remove(&removal).unwrap();
         // `history` is the stale listing from before the deletion.
         assert_eq!(archive.verify(&history).unwrap().bases, 1);
@@ -158,11 +158,11 @@ async fn commands_tolerate_a_concurrent_prune_at_any_stage() {
     service.intercept(|_| Some(error_response(404, "")));
     service
         .archive(CREDENTIALS)
-        .remove(&planned[0])
+        .remove(&planned_removals[0])
         .unwrap_err();
     // GCS responds like this if another `prune` has already deleted the object.
     service.intercept(|request| {
         (request.method == Method::DELETE).then(|| error_response(404, "NoSuchKey"))
     });
-    archive.remove(&planned[0]).unwrap();
+    archive.remove(&planned_removals[0]).unwrap();
 }

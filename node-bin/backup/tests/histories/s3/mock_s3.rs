@@ -64,7 +64,7 @@ pub(super) struct MockS3 {
     parts: Mutex<HashMap<String, Vec<u8>>>,
     interceptor: Mutex<Option<Interceptor>>,
     pub requests: Mutex<Vec<Request>>,
-    pub dialled: Mutex<Vec<String>>,
+    pub dialed_addresses: Mutex<Vec<String>>,
     /// Whether a host name that starts with the bucket name selects that bucket.
     pub has_virtual_hosts: bool,
     in_flight: AtomicUsize,
@@ -77,7 +77,7 @@ struct Network(Arc<MockS3>);
 
 impl Connector for Network {
     fn connect<'a>(&'a self, url: &'a PeerUrl, _: Duration) -> BoxFuture<'a, io::Result<BoxIo>> {
-        self.0.dialled.lock().push(url.authority().into());
+        self.0.dialed_addresses.lock().push(url.authority().into());
         let (client_io, server_io) = tokio::io::duplex(1 << 20);
         let service = self.0.clone();
         let service = service_fn(move |request| service.clone().serve(request));
@@ -88,10 +88,10 @@ impl Connector for Network {
 
 fn environment(variables: Variables<'_>) -> impl Fn(&str) -> Option<String> {
     move |name| {
-        let mut all = variables
+        let mut all_variables = variables
             .iter()
             .chain(&[("AWS_ENDPOINT_URL", "http://s3.test")]);
-        Some(all.find(|(key, _)| *key == name)?.1.into())
+        Some(all_variables.find(|(key, _)| *key == name)?.1.into())
     }
 }
 
@@ -152,10 +152,12 @@ impl MockS3 {
             }
             self.in_flight.fetch_sub(1, SeqCst);
         }
-        let intercepted =
+        let intercepted_response =
             (self.interceptor.lock().as_mut()).and_then(|interceptor| interceptor(&mut request));
         let mut response = Response::builder().header("etag", "\"1\"");
-        let (status, body) = match intercepted.map_or_else(|| self.handle(&request, body), Err) {
+        let (status, body) = match intercepted_response
+            .map_or_else(|| self.handle(&request, body), Err)
+        {
             Err((status, text)) => (status, text.into()),
             Ok(object) => {
                 let range = request.header("range").trim_start_matches("bytes=");
@@ -184,7 +186,7 @@ impl MockS3 {
         let is_multipart = request.query.contains_key("uploadId");
         let body = match request.method.as_str() {
             "GET" if key.is_empty() => {
-                let found = objects
+                let matching_objects = objects
                     .iter()
                     .filter(|(name, _)| name.starts_with(&request.query["prefix"]));
                 let time = "<LastModified>2026-01-01T00:00:00Z</LastModified>";
@@ -196,7 +198,7 @@ impl MockS3 {
                 };
                 format!(
                     "<ListBucketResult>{}</ListBucketResult>",
-                    String::from_iter(found.map(row))
+                    String::from_iter(matching_objects.map(row))
                 )
             }
             "GET" => {

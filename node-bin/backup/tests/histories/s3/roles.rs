@@ -58,10 +58,10 @@ async fn each_role_type_gets_credentials_and_contacts_only_its_own_service() {
     for (variables, expected_address) in cases {
         let service = service_with_role();
         round_trip(small_member(), &service, variables).await;
-        let dialled = service.dialled.lock();
-        assert_eq!(dialled[0], expected_address);
+        let dialed_addresses = service.dialed_addresses.lock();
+        assert_eq!(dialed_addresses[0], expected_address);
         assert!(
-            dialled
+            dialed_addresses
                 .iter()
                 .all(|address| address == expected_address || address == "s3.test:80")
         );
@@ -95,7 +95,7 @@ async fn an_sts_endpoint_may_have_a_path() {
         &web_identity("http://sts.test:4223/sts/Tenant-1"),
     )
     .await;
-    assert_eq!(service.dialled.lock()[0], "sts.test:4223");
+    assert_eq!(service.dialed_addresses.lock()[0], "sts.test:4223");
     assert_eq!(service.requests.lock()[0].path, "/sts/Tenant-1");
 }
 
@@ -147,5 +147,5 @@ fn incomplete_settings_are_rejected_without_contacting_a_metadata_service() {
         let error = service.destination(variables).err().unwrap().to_string();
         assert!(error.contains(expected), "{error}");
     }
-    assert!(service.dialled.lock().is_empty());
+    assert!(service.dialed_addresses.lock().is_empty());
 }

@@ -24,7 +24,7 @@ pub(super) struct FairQueue<W> {
     clients: BTreeMap<u64, Flow<W>>,
     /// A counter that provides ticket numbers and the join order.
     sequence: u64,
-    waiters: usize,
+    waiter_count: usize,
 }
 
 struct Flow<W> {
@@ -50,18 +50,18 @@ impl<W> FairQueue<W> {
             order: BTreeSet::new(),
             clients: BTreeMap::new(),
             sequence: 0,
-            waiters: 0,
+            waiter_count: 0,
         }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.waiters
+        self.waiter_count
     }
 
     /// Appends a waiter to its client's flow. `start_tag` comes from the client's last [`Dequeued`].
     pub(super) fn push(&mut self, client: u64, start_tag: u64, bytes: usize, waiter: W) -> Ticket {
         self.sequence += 1;
-        self.waiters += 1;
+        self.waiter_count += 1;
         let number = self.sequence;
         let start_tag = start_tag.max(self.virtual_time);
         let entry = self.clients.entry(client).or_insert_with(|| {
@@ -80,7 +80,7 @@ impl<W> FairQueue<W> {
     pub(super) fn remove(&mut self, ticket: Ticket) -> Option<W> {
         let client = self.clients.get_mut(&ticket.client)?;
         let (_, waiter) = client.waiters.remove(&ticket.number)?;
-        self.waiters -= 1;
+        self.waiter_count -= 1;
         if client.waiters.is_empty() {
             self.order
                 .remove(&(client.start_tag, client.join_order, ticket.client));
@@ -111,7 +111,7 @@ impl<W> FairQueue<W> {
             .min(next_tag)
             .max(self.max_served_tag);
         self.order.remove(&key);
-        self.waiters -= 1;
+        self.waiter_count -= 1;
         if client.waiters.is_empty() {
             self.clients.remove(&id);
         } else {

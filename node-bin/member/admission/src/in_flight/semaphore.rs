@@ -133,8 +133,8 @@ impl Semaphore {
             let after = self.round_down(held.checked_add(bytes)?);
             (before == after && (before == 0 || !self.has_waiters())).then_some(held + bytes)
         };
-        let added = account.held(kind).fetch_update(Relaxed, Relaxed, add);
-        added.ok().map(|_| Permit::counted(account, kind, bytes))
+        let update = account.held(kind).fetch_update(Relaxed, Relaxed, add);
+        update.ok().map(|_| Permit::counted(account, kind, bytes))
     }
 
     pub(super) fn try_acquire(

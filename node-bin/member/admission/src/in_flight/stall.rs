@@ -107,8 +107,8 @@ impl Stall {
             } else {
                 monitor.checks + 1
             };
-            let before = std::mem::replace(&mut monitor.shortages, shortages());
-            let has_waiters = before != monitor.shortages
+            let previous_shortages = std::mem::replace(&mut monitor.shortages, shortages());
+            let has_waiters = previous_shortages != monitor.shortages
                 || semaphores().any(|semaphore| semaphore.has_waiters());
             // A connection can have many holders and many stalled requests, so ask only once per timeout.
             let should_check_holders = monitor.checks >= HOLDER_CHECKS

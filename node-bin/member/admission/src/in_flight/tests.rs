@@ -126,9 +126,9 @@ async fn a_client_stalls_only_if_it_makes_no_progress_while_others_wait() {
     let [holder, other] = accounts();
     let _full_budget = holder.charge(Kind::Answer, BUDGET);
     let mut stall = Stall::default();
-    let mut stalls_within = async |time, progress: &dyn Fn() -> Option<u64>| {
+    let mut stalls_within = async |duration, progress: &dyn Fn() -> Option<u64>| {
         let stalled = pin!(poll_fn(|cx| stall.poll(&holder, progress(), cx)));
-        timeout(time, stalled).await.is_ok()
+        timeout(duration, stalled).await.is_ok()
     };
     assert!(!stalls_within(10 * stall_timeout, &|| Some(1)).await);
     assert!(!stalls_within(stall_timeout, &|| None).await);
@@ -155,10 +155,10 @@ async fn a_holder_stalls_only_if_it_makes_no_progress_while_it_blocks_others() {
         move || is_blocking.load(Relaxed)
     });
     holder.add_holder(&blocks_others);
-    let stalls_within = async |account, time, progress: &dyn Fn() -> u64| {
+    let stalls_within = async |account, duration, progress: &dyn Fn() -> u64| {
         let mut stall = Stall::default();
         let stalled = poll_fn(|cx| stall.poll(account, Some(progress()), cx));
-        timeout(time, stalled).await.is_ok()
+        timeout(duration, stalled).await.is_ok()
     };
     assert!(!stalls_within(&holder, 60 * second, &|| 1).await);
 

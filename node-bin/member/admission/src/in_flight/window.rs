@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn proposals_queue_for_some_tens_of_milliseconds() {
+    fn a_saturated_window_keeps_latency_near_30_ms_at_full_throughput() {
         for rate in [100 * MIB, 400 * MIB] {
             let (latency, utilization) = saturate(&mut Window::new(16 * MIB), rate, 2);
             assert!(

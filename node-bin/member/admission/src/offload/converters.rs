@@ -32,7 +32,7 @@ impl Converters {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T> {
         let permits = Arc::clone(&self.permits);
-        let queued = self.runtime.spawn(async move {
+        let task = self.runtime.spawn(async move {
             let permit = permits.acquire_owned().await;
             let conversion = tokio::task::spawn_blocking(move || {
                 let _permit = permit;
@@ -40,7 +40,7 @@ impl Converters {
             });
             conversion.await
         });
-        let outcome = AbortOnDropHandle::new(queued).await.flatten();
+        let outcome = AbortOnDropHandle::new(task).await.flatten();
         outcome.map_err(super::task_error)
     }
 }

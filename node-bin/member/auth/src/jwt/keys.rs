@@ -214,8 +214,8 @@ impl Signer {
             Signer::Hmac(key) => Some(hmac::sign(key, message).as_ref().to_vec()),
             Signer::Rsa(pair, encoding) => {
                 let mut signature = vec![0; pair.public().modulus_len()];
-                let signed = pair.sign(*encoding, &random, message, &mut signature);
-                signed.ok().map(|()| signature)
+                let result = pair.sign(*encoding, &random, message, &mut signature);
+                result.ok().map(|()| signature)
             }
             Signer::Ecdsa(pair) => {
                 let signature = pair.sign(&random, message).ok()?;
@@ -238,9 +238,10 @@ fn parse_signer(kind: Algorithm, file: &[u8]) -> Result<Signer, KeyError> {
             let pair = RsaKeyPair::from_der(pkcs1).map_err(|_| KeyError::UnsupportedRsa)?;
             Some(Signer::Rsa(Box::new(pair), encoding))
         }
-        (Algorithm::Ecdsa(algorithm, _, wanted), Some(PrivateKey::Ecdsa(curve, scalar)))
-            if curve == wanted =>
-        {
+        (
+            Algorithm::Ecdsa(algorithm, _, expected_curve),
+            Some(PrivateKey::Ecdsa(curve, scalar)),
+        ) if curve == expected_curve => {
             let pair = curve.public_key(&scalar).and_then(|public| {
                 let random = SystemRandom::new();
                 EcdsaKeyPair::from_private_key_and_public_key(algorithm, &scalar, &public, &random)

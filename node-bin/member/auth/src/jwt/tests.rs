@@ -160,9 +160,9 @@ fn an_ec_key_needs_no_public_key_and_its_file_may_contain_other_text() {
 
     let sec1 = node_host::tls::first_pem(&fs::read(fixture_path("ec256.pem")).unwrap()).unwrap();
     // The version, the scalar and the curve.
-    let bare = STANDARD.encode([&[0x30, 49], &sec1[2..51]].concat());
+    let key_without_public_part = STANDARD.encode([&[0x30, 49], &sec1[2..51]].concat());
     let block = format!(
-        "-----BEGIN PRIVATE KEY-----\nComment: etcd\n\n{bare}\n-----END PRIVATE KEY-----\n"
+        "-----BEGIN PRIVATE KEY-----\nComment: etcd\n\n{key_without_public_part}\n-----END PRIVATE KEY-----\n"
     );
     let private = [b"Latin-1: \xe4\n", block.as_bytes()].concat();
     let method = SigningMethod::find("ES256").unwrap();

@@ -295,29 +295,32 @@ async fn listed_members(config: &Config) -> Result<InitialCluster, BootError> {
     };
     let records = srv::lookup(dns, srv::PEERS).await?;
     let name = config.name.clone();
-    let advertised = config.advertise_peer_urls.clone();
-    let find = move || srv::initial_cluster(&name, &advertised, &records, &SystemResolver::start());
-    Ok(blocking(find).await??)
+    let advertised_urls = config.advertise_peer_urls.clone();
+    let build_cluster =
+        move || srv::initial_cluster(&name, &advertised_urls, &records, &SystemResolver::start());
+    Ok(blocking(build_cluster).await??)
 }
 
 /// Returns the cluster's initial members, from the flags, the SRV records or the discovery service.
 #[doc(hidden)]
 pub async fn resolve_initial_cluster(config: &Config) -> Result<InitialCluster, BootError> {
-    let mut initial = listed_members(config).await?;
+    let mut initial_cluster = listed_members(config).await?;
     if config.initial_cluster_state == ClusterState::New {
-        let to_verify = initial.clone();
+        let cluster_to_verify = initial_cluster.clone();
         let name = config.name.clone();
-        let advertised = config.advertise_peer_urls.clone();
-        blocking(move || to_verify.verify_bootstrap(&name, &advertised, &SystemResolver::start()))
-            .await??;
+        let advertised_urls = config.advertise_peer_urls.clone();
+        blocking(move || {
+            cluster_to_verify.verify_bootstrap(&name, &advertised_urls, &SystemResolver::start())
+        })
+        .await??;
     }
-    let members = initial.members(&config.initial_cluster_token)?;
+    let members = initial_cluster.members(&config.initial_cluster_token)?;
     if let Some(Discovery::Service(service)) = &config.discovery {
         let id = local_id(&members, &config.name)?;
-        initial = registry::join(service, id, &initial.to_string()).await?;
+        initial_cluster = registry::join(service, id, &initial_cluster.to_string()).await?;
     }
-    initial.verify_join(&config.name)?;
-    Ok(initial)
+    initial_cluster.verify_join(&config.name)?;
+    Ok(initial_cluster)
 }
 
 /// Bootstraps a new cluster, unless the other members report that this member has already been bootstrapped.
@@ -325,10 +328,10 @@ async fn bootstrap_new(
     config: &Config,
     peers: &PeerClient,
 ) -> Result<(Metadata, Vec<Member>), BootError> {
-    let initial = resolve_initial_cluster(config).await?;
-    let members = initial.members(&config.initial_cluster_token)?;
+    let initial_cluster = resolve_initial_cluster(config).await?;
+    let members = initial_cluster.members(&config.initial_cluster_token)?;
     let node_id = local_id(&members, &config.name)?;
-    if join::is_bootstrapped(peers, &initial.remote_urls(&config.name), node_id).await {
+    if join::is_bootstrapped(peers, &initial_cluster.remote_urls(&config.name), node_id).await {
         return Err(BootError::Bootstrapped(node_id));
     }
     let cluster_id = InitialCluster::cluster_id(&members);
@@ -347,12 +350,13 @@ type JoinInfo = (Metadata, Vec<(MemberId, Vec<String>)>);
 
 /// Joins the running cluster that the flags describe.
 async fn join_existing(config: &Config, peers: &PeerClient) -> Result<JoinInfo, BootError> {
-    let initial = listed_members(config).await?;
-    initial.verify_join(&config.name)?;
-    let urls = initial.remote_urls(&config.name);
+    let initial_cluster = listed_members(config).await?;
+    initial_cluster.verify_join(&config.name)?;
+    let urls = initial_cluster.remote_urls(&config.name);
     let cluster = join::remote_cluster(peers, &urls, MEMBERS_TIMEOUT).await?;
     let members = cluster.peers();
-    let members = blocking(move || initial.join(&members, &SystemResolver::start())).await??;
+    let members =
+        blocking(move || initial_cluster.join(&members, &SystemResolver::start())).await??;
     let node_id = local_id(&members, &config.name)?;
     // This member has no WAL, so it has lost its data. A replacement has a new ID, even next to a rescued snapshot.
     if cluster.has_started(node_id) {

@@ -57,34 +57,39 @@ pub fn index_beyond_planned_log(
 
 /// Checks that the WAL continues from the database's applied index, or that a database received with a snapshot is
 /// available to replace the current one.
-pub fn check(config: &Config, log: &DurableLog, stored: &Stored) -> Result<(), DurableLogError> {
-    find_mismatch(config, log, stored).map_or(Ok(()), |reason| Err(mismatch_error(config, reason)))
+pub fn check(
+    config: &Config,
+    log: &DurableLog,
+    stored_state: &Stored,
+) -> Result<(), DurableLogError> {
+    find_mismatch(config, log, stored_state)
+        .map_or(Ok(()), |reason| Err(mismatch_error(config, reason)))
 }
 
-fn find_mismatch(config: &Config, log: &DurableLog, stored: &Stored) -> Option<String> {
-    let (index, term) = stored.applied();
-    let first = log.snapshot().map_or(0, Snapshot::index);
-    let last = log.last_index();
-    if index < first {
-        let received = config.snap_dir().join(SnapDir::file_name(first));
+fn find_mismatch(config: &Config, log: &DurableLog, stored_state: &Stored) -> Option<String> {
+    let (index, term) = stored_state.applied();
+    let snapshot_index = log.snapshot().map_or(0, Snapshot::index);
+    let last_index = log.last_index();
+    if index < snapshot_index {
+        let received_path = config.snap_dir().join(SnapDir::file_name(snapshot_index));
         // The message starts with etcd's wording. If the file cannot be examined, the error is reported when it is
         // opened.
-        return (!RealDisk.exists(&received).unwrap_or(true)).then(|| {
+        return (!RealDisk.exists(&received_path).unwrap_or(true)).then(|| {
             format!(
                 "failed to find database snapshot file (snap: snapshot file doesn't exist): {}, and the database ends \
-                 at index {index}, before the WAL's snapshot at index {first}",
-                received.display()
+                 at index {index}, before the WAL's snapshot at index {snapshot_index}",
+                received_path.display()
             )
         });
     }
-    if index > last {
+    if index > last_index {
         return Some(format!(
-            "the WAL ends at index {last}, but the database has applied index {index}, so the WAL may be truncated \
+            "the WAL ends at index {last_index}, but the database has applied index {index}, so the WAL may be truncated \
              or an older copy"
         ));
     }
     // A restore writes both a WAL that starts with a snapshot in term 1 and a database at that snapshot's index.
-    let is_restored_together = index == first && log.term(index) == Some(1);
+    let is_restored_together = index == snapshot_index && log.term(index) == Some(1);
     // Only reject a database whose term is higher than the WAL's. A lower term is corrected later, because etcd 3.4
     // does not update the term in the database. Right after a restore, any term is accepted and corrected later.
     if let Some(wal_term) = log
@@ -95,23 +100,23 @@ fn find_mismatch(config: &Config, log: &DurableLog, stored: &Stored) -> Option<S
             "entry {index} has term {wal_term} in the WAL, but term {term} in the database"
         ));
     }
-    if stored.is_restored() {
-        let started = started_path(config);
+    if stored_state.is_restored() {
+        let record_path = started_path(config);
         let is_known = match record(config) {
             Some(record) => record == Record::Started,
             // etcd does not write the record file. Without it, a WAL inside the data directory is taken to have been
             // restored together with the database.
             None => is_restored_together && config.wal_dir().starts_with(config.member_dir()),
         };
-        return (stored.has_unapplied_requests(log.entries()) && !is_known).then(|| {
+        return (stored_state.has_unapplied_requests(log.entries()) && !is_known).then(|| {
             format!(
-                "the database was restored from a backup, but the WAL has requests up to index {last} that may \
+                "the database was restored from a backup, but the WAL has requests up to index {last_index} that may \
                  predate the restore (to confirm that they were made after it, create {} as an empty file)",
-                started.display()
+                record_path.display()
             )
         });
     }
-    let membership = stored.membership();
+    let membership = stored_state.membership();
     let is_known = |id: &MemberId| membership.member(*id).is_some() || membership.is_removed(*id);
     let wal_members = members_in_wal(log, index);
     let is_other_cluster = !wal_members.is_empty()
@@ -177,8 +182,8 @@ pub fn set_record(config: &Config, record: Record) -> io::Result<()> {
 }
 
 /// Records that a restored database has passed [`check`].
-pub fn note_start(config: &Config, stored: &Stored) -> io::Result<()> {
-    match stored.is_restored() {
+pub fn note_start(config: &Config, stored_state: &Stored) -> io::Result<()> {
+    match stored_state.is_restored() {
         true => set_record(config, Record::Started),
         false => Ok(()),
     }

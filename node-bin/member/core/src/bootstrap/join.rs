@@ -254,7 +254,7 @@ pub(super) async fn check_version_range(
             .iter()
             .filter(|member| member.id != local_id)
     };
-    let mut reported = Vec::new();
+    let mut reported_versions = Vec::new();
     for member in others() {
         let Some(versions) = versions(peers, member.id, &member.peer_urls, timeout).await else {
             continue;
@@ -267,33 +267,35 @@ pub(super) async fn check_version_range(
                 "failed to parse cluster version of remote member"
             );
         }
-        reported.push((member.id, versions));
+        reported_versions.push((member.id, versions));
     }
-    let mut downgrade = false;
+    let mut is_downgrading = false;
     for member in others() {
         // Every member knows whether a downgrade is in progress, so the first response is enough.
         if let Some(enabled) = downgrade_enabled(peers, member, timeout).await {
-            downgrade = enabled;
+            is_downgrading = enabled;
             break;
         }
     }
     let check = |version| {
-        let responses = reported.iter().map(|(_, versions)| Some(versions.clone()));
-        cluster_version::may_join(version, responses, downgrade)
+        let responses = reported_versions
+            .iter()
+            .map(|(_, versions)| Some(versions.clone()));
+        cluster_version::may_join(version, responses, is_downgrading)
     };
     let result = match check(*supported.start()) {
         Err(Incompatible::TooHigh { .. }) => check(*supported.end()),
         result => result,
     };
     result
-        .inspect_err(|error| log_incompatible(*error, &reported))
+        .inspect_err(|error| log_incompatible(*error, &reported_versions))
         .map_err(JoinError::Incompatible)
 }
 
 /// Logs which member has reported a cluster version that this one does not support.
-fn log_incompatible(error: Incompatible, reported: &[(MemberId, Versions)]) {
+fn log_incompatible(error: Incompatible, reported_versions: &[(MemberId, Versions)]) {
     let reporter = |found| {
-        let member = reported
+        let member = reported_versions
             .iter()
             .find(|(_, versions)| versions.cluster() == Some(found));
         member.map(|(id, _)| id.to_string())

@@ -30,13 +30,13 @@ pub fn has_bootstrapped_alone(log: &DurableLog) -> bool {
 #[doc(hidden)]
 pub fn rescued_snapshot(config: &Config) -> Option<PathBuf> {
     let mut entries = fs::read_dir(&config.data_dir).ok()?.flatten();
-    let copy = entries.find(|entry| {
+    let snapshot = entries.find(|entry| {
         entry
             .file_name()
             .to_string_lossy()
             .starts_with(RESCUED_PREFIX)
     });
-    copy.map(|entry| entry.path())
+    snapshot.map(|entry| entry.path())
 }
 
 /// A member has lost its data.
@@ -158,15 +158,15 @@ pub fn check(config: &Config, id: MemberId) -> Result<(), LostData> {
     if config.force_new_cluster && marker.remove().is_ok() {
         return Ok(());
     }
-    let lost = |reason: &str| LostData::new(config, id, reason.into());
+    let lost_data = |reason: &str| LostData::new(config, id, reason.into());
     let text = text.trim();
     Err(match text.split_once(NEXT_STEP_PREFIX) {
         Some((reason, step)) => LostData {
             step: step.into(),
-            ..lost(reason)
+            ..lost_data(reason)
         },
-        None if text.is_empty() => lost("this member has lost data"),
-        None => lost(text),
+        None if text.is_empty() => lost_data("this member has lost data"),
+        None => lost_data(text),
     })
 }
 
@@ -187,11 +187,14 @@ mod tests {
         let flag = format!("--data-dir={}", data.path().display());
         let config = Config::from_flags(&[&flag]).unwrap();
         fs::create_dir(config.member_dir()).unwrap();
-        let first = record(&config, MemberId(1), "why".into()).to_string();
-        assert_eq!(check(&config, MemberId(1)).unwrap_err().to_string(), first);
+        let first_error = record(&config, MemberId(1), "why".into()).to_string();
+        assert_eq!(
+            check(&config, MemberId(1)).unwrap_err().to_string(),
+            first_error
+        );
         assert!(check(&config, MemberId(2)).is_ok());
-        let forced = Config::from_flags(&[&flag, "--force-new-cluster"]).unwrap();
-        assert!(check(&forced, MemberId(1)).is_ok());
+        let forced_config = Config::from_flags(&[&flag, "--force-new-cluster"]).unwrap();
+        assert!(check(&forced_config, MemberId(1)).is_ok());
         assert!(check(&config, MemberId(1)).is_ok());
     }
 }

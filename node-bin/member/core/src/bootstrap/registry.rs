@@ -144,18 +144,18 @@ impl Registration<'_> {
             let size = self.size().await?;
             let (members, revision) = self.members().await?;
             *backoff = BACKOFF_RANGE.0;
-            let first = &members[..size.min(members.len())];
-            let registered = first.iter().find(|member| member.key == self.key);
-            if registered.is_none() && members.len() >= size {
+            let initial_members = &members[..size.min(members.len())];
+            let local_registration = initial_members.iter().find(|member| member.key == self.key);
+            if local_registration.is_none() && members.len() >= size {
                 return Err(RegistryError::Full.into());
             }
-            if registered.is_none_or(|member| member.value != self.local_entry) {
+            if local_registration.is_none_or(|member| member.value != self.local_entry) {
                 self.register().await?;
-            } else if first.len() == size {
-                return Ok(build_cluster(first)?);
+            } else if initial_members.len() == size {
+                return Ok(build_cluster(initial_members)?);
             } else {
                 let cluster_size = size;
-                let found_peers = first.len();
+                let found_peers = initial_members.len();
                 tracing::info!(
                     cluster_size,
                     found_peers,

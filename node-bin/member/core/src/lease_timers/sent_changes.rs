@@ -25,8 +25,8 @@ impl SentChanges {
         let entries = appends.flat_map(|message| &message.entries);
         for entry in entries.filter(|entry| entry.kind() == Some(EntryType::Normal)) {
             for id in kvstore::changed_leases(&entry.data) {
-                let mut sent = self.0.lock();
-                let last = sent.entry(id).or_default();
+                let mut changes = self.0.lock();
+                let last = changes.entry(id).or_default();
                 *last = entry.index.max(*last);
             }
         }
@@ -39,11 +39,11 @@ impl SentChanges {
 
     /// Discards the changes up to `index`, which have now been applied.
     pub(crate) fn mark_applied(&self, index: u64) {
-        let mut sent = self.0.lock();
-        if !sent.is_empty() {
-            sent.retain(|_, change_index| *change_index > index);
-            let remaining = sent.len();
-            sent.shrink_to(2 * remaining);
+        let mut changes = self.0.lock();
+        if !changes.is_empty() {
+            changes.retain(|_, change_index| *change_index > index);
+            let remaining = changes.len();
+            changes.shrink_to(2 * remaining);
         }
     }
 }
@@ -81,19 +81,19 @@ mod tests {
             lease: 3,
             ..Default::default()
         };
-        let sent = SentChanges::default();
+        let changes = SentChanges::default();
         // A follower that lags gets an older entry later.
-        sent.record(&[
+        changes.record(&[
             append(5, Request::LeaseGrant(LeaseGrantRequest { ttl: 3, id: -1 })),
             append(6, Request::Put(put)),
             revoke(9, 2),
             revoke(7, 2),
         ]);
-        let pending = || [-1, 2, 3].map(|id| sent.contains(id));
+        let pending = || [-1, 2, 3].map(|id| changes.contains(id));
         assert_eq!(pending(), [true, true, false]);
-        sent.mark_applied(8);
+        changes.mark_applied(8);
         assert_eq!(pending(), [false, true, false]);
-        sent.mark_applied(9);
+        changes.mark_applied(9);
         assert_eq!(pending(), [false; 3]);
         let checkpoints = [2, 3]
             .map(|id| LeaseCheckpoint {
@@ -101,7 +101,7 @@ mod tests {
                 remaining_ttl: 1,
             })
             .into();
-        sent.record(&[append(
+        changes.record(&[append(
             10,
             Request::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints }),
         )]);

@@ -29,7 +29,7 @@ pub struct Voter {
 impl Voter {
     fn is_healthy(&self) -> bool {
         self.connected
-            .is_some_and(|connected| connected > HEALTHY_AFTER)
+            .is_some_and(|connected_for| connected_for > HEALTHY_AFTER)
     }
 }
 
@@ -38,7 +38,7 @@ fn quorum(members: usize) -> usize {
 }
 
 /// Checks whether a member may be added. The new member counts as down.
-pub(crate) fn may_add(voters: &[Voter], learner: bool) -> Result<()> {
+pub(crate) fn check_can_add(voters: &[Voter], learner: bool) -> Result<()> {
     let members = voters.len();
     let started = voters.iter().filter(|voter| voter.started).count();
     // A single-member cluster may always grow, which is needed to rebuild a cluster from one member.
@@ -66,7 +66,7 @@ pub(crate) fn check_voter_remains(voters: &[Voter], id: MemberId) -> Result<()> 
 
 /// Checks whether a member may be removed. Learners can always be removed, and so can an unreachable voter if enough
 /// started voters remain.
-pub(crate) fn may_remove(
+pub(crate) fn check_can_remove(
     voters: &[Voter],
     local_id: MemberId,
     id: MemberId,
@@ -91,7 +91,7 @@ pub(crate) fn may_remove(
 }
 
 /// Checks whether a learner may be promoted, considering only the voters.
-pub(crate) fn may_promote(voters: &[Voter]) -> Result<()> {
+pub(crate) fn check_can_promote(voters: &[Voter]) -> Result<()> {
     // The learner counts as a started member.
     let started = 1 + voters.iter().filter(|voter| voter.started).count();
     if started < quorum(voters.len() + 1) {
@@ -103,7 +103,7 @@ pub(crate) fn may_promote(voters: &[Voter]) -> Result<()> {
 
 /// Checks whether a learner has enough of the leader's log. `progress` holds each member's match index, which only the
 /// leader tracks.
-pub fn is_learner_ready(
+pub fn check_learner_ready(
     progress: &[(MemberId, u64)],
     local_id: MemberId,
     learner: MemberId,
@@ -128,10 +128,10 @@ mod tests {
     const JUST_CONNECTED: Option<Duration> = Some(Duration::from_secs(5));
 
     fn voters(members: &[(bool, Option<Duration>)]) -> Vec<Voter> {
-        let voter = |(index, (started, connected)): (usize, &(bool, Option<Duration>))| Voter {
+        let voter = |(index, (started, connected_for)): (usize, &(bool, Option<Duration>))| Voter {
             id: MemberId(index as u64 + 1),
             started: *started,
-            connected: *connected,
+            connected: *connected_for,
         };
         members.iter().enumerate().map(voter).collect()
     }
@@ -202,7 +202,7 @@ mod tests {
             ),
         ];
         for (voters, learner, expected) in cases {
-            assert_eq!(may_add(&voters, learner), expected, "{voters:?}");
+            assert_eq!(check_can_add(&voters, learner), expected, "{voters:?}");
         }
     }
 
@@ -216,12 +216,18 @@ mod tests {
             (true, LONG_CONNECTED),
             (true, LONG_CONNECTED),
         ]);
-        assert_eq!(may_remove(&three, local_id, MemberId(3), false), Ok(()));
-        assert_eq!(may_remove(&three, local_id, local_id, false), Ok(()));
-        let one_down = voters(&[(true, LONG_CONNECTED), (true, LONG_CONNECTED), (true, None)]);
-        assert_eq!(may_remove(&one_down, local_id, MemberId(3), false), Ok(()));
         assert_eq!(
-            may_remove(&one_down, local_id, MemberId(2), false),
+            check_can_remove(&three, local_id, MemberId(3), false),
+            Ok(())
+        );
+        assert_eq!(check_can_remove(&three, local_id, local_id, false), Ok(()));
+        let one_down = voters(&[(true, LONG_CONNECTED), (true, LONG_CONNECTED), (true, None)]);
+        assert_eq!(
+            check_can_remove(&one_down, local_id, MemberId(3), false),
+            Ok(())
+        );
+        assert_eq!(
+            check_can_remove(&one_down, local_id, MemberId(2), false),
             unhealthy
         );
         let unstarted = voters(&[
@@ -230,12 +236,15 @@ mod tests {
             (false, None),
         ]);
         assert_eq!(
-            may_remove(&unstarted, local_id, MemberId(2), false),
+            check_can_remove(&unstarted, local_id, MemberId(2), false),
             not_enough_started
         );
-        assert_eq!(may_remove(&unstarted, local_id, MemberId(9), true), Ok(()));
         assert_eq!(
-            may_remove(
+            check_can_remove(&unstarted, local_id, MemberId(9), true),
+            Ok(())
+        );
+        assert_eq!(
+            check_can_remove(
                 &voters(&[(true, LONG_CONNECTED)]),
                 local_id,
                 local_id,
@@ -263,9 +272,12 @@ mod tests {
 
     #[test]
     fn promoting_counts_the_learner_as_running() {
-        assert_eq!(may_promote(&voters(&[(true, LONG_CONNECTED)])), Ok(()));
         assert_eq!(
-            may_promote(&voters(&[
+            check_can_promote(&voters(&[(true, LONG_CONNECTED)])),
+            Ok(())
+        );
+        assert_eq!(
+            check_can_promote(&voters(&[
                 (true, LONG_CONNECTED),
                 (false, None),
                 (false, None)
@@ -283,7 +295,7 @@ mod tests {
                 .iter()
                 .map(|(id, matched)| (MemberId(*id), *matched))
                 .collect();
-            is_learner_ready(&progress, local_id, learner)
+            check_learner_ready(&progress, local_id, learner)
         };
         assert_eq!(ready(&[(1, 100), (4, 90)]), Ok(()));
         assert_eq!(ready(&[(1, 0), (4, 0)]), Ok(()));

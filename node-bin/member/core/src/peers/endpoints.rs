@@ -101,14 +101,14 @@ where
     let (head, body) = request.into_parts();
     let id = state.cluster_id();
     let path = head.uri.path();
-    let allowed = if path.starts_with(PROMOTE_PATH) {
+    let allowed_method = if path.starts_with(PROMOTE_PATH) {
         "POST"
     } else {
         "GET"
     };
-    let is_known = allowed == "POST" || GET_PATHS.contains(&path);
-    if is_known && head.method != allowed {
-        return method_not_allowed(allowed);
+    let is_known = allowed_method == "POST" || GET_PATHS.contains(&path);
+    if is_known && head.method != allowed_method {
+        return method_not_allowed(allowed_method);
     }
     match path {
         "/version" => build_response(StatusCode::OK, JSON, state.versions().json()),
@@ -159,12 +159,12 @@ async fn promote<S: PeerState>(state: &S, member: &str, headers: &HeaderMap) -> 
         Ok(members) => return member_list(&members),
         Err(failure) => failure,
     };
-    let known = PROMOTION_ERRORS
+    let known_error = PROMOTION_ERRORS
         .iter()
-        .find(|(known, ..)| *known == failure);
-    let text = known.map_or_else(|| failure.to_string(), |(_, _, text)| text.to_string());
+        .find(|(known_error, ..)| *known_error == failure);
+    let text = known_error.map_or_else(|| failure.to_string(), |(_, _, text)| text.to_string());
     tracing::warn!(member_id = %id, error = text, "failed to promote a member");
-    match known {
+    match known_error {
         Some((_, status, _)) => error(*status, &text),
         None => {
             let body = "{\"message\":\"Internal Server Error\"}";
@@ -366,19 +366,20 @@ mod tests {
             ("{\"revision\":\"1\"}", 400, "error unmarshalling request\n"),
         ];
         for (request_body, status, text) in cases {
-            let (got, body, headers) = send("GET", "/members/hashkv", &[], request_body).await;
+            let (actual_status, body, headers) =
+                send("GET", "/members/hashkv", &[], request_body).await;
             assert_eq!(
-                (got, headers.contains_key(CLUSTER_ID)),
+                (actual_status, headers.contains_key(CLUSTER_ID)),
                 (status, status == 200),
                 "{request_body}"
             );
-            let same = if status == 200 {
+            let bodies_match = if status == 200 {
                 serde_json::from_str::<serde_json::Value>(&body).unwrap()
                     == serde_json::from_str::<serde_json::Value>(text).unwrap()
             } else {
                 body == text
             };
-            assert!(same, "{request_body}: {body}");
+            assert!(bodies_match, "{request_body}: {body}");
         }
         let (status, body, _) = send(
             "GET",
@@ -419,8 +420,9 @@ mod tests {
             ("5", 500, "{\"message\":\"Internal Server Error\"}"),
         ];
         for (id, status, text) in cases {
-            let (got, body, headers) = send("POST", &format!("{PROMOTE_PATH}{id}"), &[], "").await;
-            assert_eq!((got, body.as_str()), (status, text));
+            let (actual_status, body, headers) =
+                send("POST", &format!("{PROMOTE_PATH}{id}"), &[], "").await;
+            assert_eq!((actual_status, body.as_str()), (status, text));
             assert!(headers.contains_key(CLUSTER_ID));
         }
     }
@@ -499,8 +501,12 @@ mod tests {
             ("POST", "/leases/", 404, "404 page not found\n"),
         ];
         for (method, path, status, text) in cases {
-            let (got, body, _) = send(method, path, &[], "").await;
-            assert_eq!((got, body.as_str()), (status, text), "{method} {path}");
+            let (actual_status, body, _) = send(method, path, &[], "").await;
+            assert_eq!(
+                (actual_status, body.as_str()),
+                (status, text),
+                "{method} {path}"
+            );
         }
     }
 }

@@ -35,8 +35,8 @@ pub struct Inbound {
 impl Raft for Inbound {
     async fn process(&self, message: Message) -> Result<(), ProcessError> {
         let check = |databases: Arc<ReceivedDatabases>, snapshot: &Snapshot, applied| {
-            let checked = databases.check(snapshot, applied);
-            checked.map_err(|error| ProcessError::Dropped(error.to_string()))
+            let result = databases.check(snapshot, applied);
+            result.map_err(|error| ProcessError::Dropped(error.to_string()))
         };
         let node = NodeAdapter(&self.node);
         node.process(message, &self.databases, check).await

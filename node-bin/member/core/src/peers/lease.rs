@@ -67,7 +67,7 @@ where
         }
         Err(_) => return error(StatusCode::BAD_REQUEST, "error reading body"),
     };
-    let (outcome, not_leader) = if path == RENEW_PATH {
+    let (outcome, not_leader_status) = if path == RENEW_PATH {
         (renew(state, body).await, StatusCode::BAD_REQUEST)
     } else {
         (
@@ -84,18 +84,18 @@ where
             StatusCode::REQUEST_TIMEOUT,
             "waiting for node to catch up its applied index has timed out",
         ),
-        Some(Err(_)) => error(not_leader, "not a primary lessor"),
+        Some(Err(_)) => error(not_leader_status, "not a primary lessor"),
         None => error(StatusCode::BAD_REQUEST, "error unmarshalling request"),
     }
 }
 
 async fn renew<S: LeaderLeases>(state: &S, body: Bytes) -> Option<Result<Vec<u8>>> {
     let LeaseKeepAliveRequest { id } = LeaseKeepAliveRequest::decode(body).ok()?;
-    let renewed = state.renew_here(id).await.map(|ttl| {
+    let response = state.renew_here(id).await.map(|ttl| {
         let header = None;
         LeaseKeepAliveResponse { header, id, ttl }.encode_to_vec()
     });
-    Some(renewed)
+    Some(response)
 }
 
 async fn time_to_live<S: LeaderLeases>(state: &S, body: Bytes) -> Option<Result<Vec<u8>>> {
@@ -122,9 +122,9 @@ pub(crate) fn try_parse_renewal_response(
     id: i64,
     response: &Response<Bytes>,
 ) -> Result<i64, RequestError> {
-    let renewed = LeaseKeepAliveResponse::decode(success_body(response)?).map_err(malformed)?;
-    check_lease_id(id, renewed.id)?;
-    Ok(renewed.ttl)
+    let renewal = LeaseKeepAliveResponse::decode(success_body(response)?).map_err(malformed)?;
+    check_lease_id(id, renewal.id)?;
+    Ok(renewal.ttl)
 }
 
 /// The request body for a TTL query.
@@ -235,8 +235,8 @@ mod tests {
 
     #[tokio::test]
     async fn leader_responses_match_etcd_byte_for_byte() {
-        let renewed = send(Leader(None), RENEW_PATH, renewal_request(ID)).await;
-        assert_eq!(renewed, (200, Bytes::from_static(RENEW_RESPONSE)));
+        let renew_response = send(Leader(None), RENEW_PATH, renewal_request(ID)).await;
+        assert_eq!(renew_response, (200, Bytes::from_static(RENEW_RESPONSE)));
         let response = send(Leader(None), TIME_TO_LIVE_PATH, ttl_request(true)).await;
         assert_eq!(response, (200, Bytes::from_static(TTL_RESPONSE)));
     }
@@ -279,8 +279,8 @@ mod tests {
                 (400, "error unmarshalling request\n".into())
             );
             let get = Full::new(Bytes::new());
-            let rejected = handle(&Leader(None), &Method::GET, path, get).await;
-            assert_eq!(rejected.status(), StatusCode::METHOD_NOT_ALLOWED);
+            let rejection = handle(&Leader(None), &Method::GET, path, get).await;
+            assert_eq!(rejection.status(), StatusCode::METHOD_NOT_ALLOWED);
         }
         // An empty body is a valid renewal of lease 0, but not a valid TTL request.
         let (renewal_status, _) = send(Leader(None), RENEW_PATH, Bytes::new()).await;

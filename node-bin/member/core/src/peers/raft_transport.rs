@@ -28,7 +28,7 @@ impl Transport<Image> for RaftTransport {
             remote_peer_id = %MemberId(message.to), index = image.index(), bytes = image.bytes(),
             "sending database snapshot"
         );
-        raft_node_runtime::send_snapshot(&self.transport, message, Database { image, sent: 0 });
+        raft_node_runtime::send_snapshot(&self.transport, message, Database { image, offset: 0 });
     }
 
     fn leadership(&self, leadership: Leadership) {
@@ -90,7 +90,7 @@ impl Transport<Image> for LeaseTrackingTransport {
 /// A snapshot's database, streamed directly from the store's file.
 struct Database {
     image: Image,
-    sent: u64,
+    offset: u64,
 }
 
 impl SnapshotSource for Database {
@@ -99,13 +99,13 @@ impl SnapshotSource for Database {
     }
 
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let read = self.image.read(self.sent, buf)?;
-        self.sent += read as u64;
-        Ok(read)
+        let bytes_read = self.image.read(self.offset, buf)?;
+        self.offset += bytes_read as u64;
+        Ok(bytes_read)
     }
 
     fn seek(&mut self, offset: u64) -> io::Result<()> {
-        self.sent = offset;
+        self.offset = offset;
         Ok(())
     }
 }

@@ -120,15 +120,15 @@ impl ReceivedDatabases {
         self.remove(|index| index <= applied);
     }
 
-    /// Deletes the files left by earlier runs, except the database for the persisted snapshot at index `needed`, which
+    /// Deletes the files left by earlier runs, except the database for the persisted snapshot at `needed_index`, which
     /// has yet to be installed. Call this at startup.
-    pub fn remove_stale(&self, needed: Option<u64>) {
-        self.remove(|index| Some(index) != needed);
+    pub fn remove_stale(&self, needed_index: Option<u64>) {
+        self.remove(|index| Some(index) != needed_index);
     }
 
-    fn remove(&self, unneeded: impl Fn(u64) -> bool) {
-        let unneeded = |name: &str| parse_index(name).is_some_and(&unneeded);
-        if let Err(error) = remove_matching(&self.dir, unneeded) {
+    fn remove(&self, is_unneeded: impl Fn(u64) -> bool) {
+        let is_unneeded = |name: &str| parse_index(name).is_some_and(&is_unneeded);
+        if let Err(error) = remove_matching(&self.dir, is_unneeded) {
             // This is not fatal, since the files only waste space.
             tracing::warn!(path = %self.dir.display(), %error, "failed to delete received database snapshots");
         }
@@ -140,10 +140,10 @@ fn parse_index(name: &str) -> Option<u64> {
     u64::from_str_radix(name.strip_suffix(".snap.db")?, 16).ok()
 }
 
-fn remove_matching(dir: &Path, unneeded: impl Fn(&str) -> bool) -> io::Result<()> {
+fn remove_matching(dir: &Path, is_unneeded: impl Fn(&str) -> bool) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        if entry.file_name().to_str().is_some_and(&unneeded) {
+        if entry.file_name().to_str().is_some_and(&is_unneeded) {
             tracing::info!(path = %entry.path().display(), "deleting a received database snapshot");
             fs::remove_file(entry.path())?;
         }

@@ -33,7 +33,7 @@ pub fn is_urgent(request: &Request) -> bool {
 }
 
 /// Like [`may_propose`], but for an urgent request.
-pub(crate) fn may_propose_urgent(
+pub(crate) fn check_urgent_proposal(
     encoded_len: usize,
     max_request_bytes: u64,
     committed: u64,
@@ -75,9 +75,9 @@ mod tests {
             Err(MemberError::TooManyRequests)
         );
         assert_eq!(may_propose(1, 100, 3, 7), Ok(()));
-        assert_eq!(may_propose_urgent(1, 100, 10_007, 7), Ok(()));
+        assert_eq!(check_urgent_proposal(1, 100, 10_007, 7), Ok(()));
         assert_eq!(
-            may_propose_urgent(1, 100, 10_008, 7),
+            check_urgent_proposal(1, 100, 10_008, 7),
             Err(MemberError::TooManyRequests)
         );
         assert_eq!(receive_max(1_572_864), 2 * 1024 * 1024);

@@ -13,16 +13,16 @@ const NO_SPACE_INTERVAL: Duration = Duration::from_secs(10);
 /// Logs rejected and slow entries.
 pub struct ApplyLog {
     /// Entries that take longer than this to apply count as slow.
-    expected: Duration,
+    warning_threshold: Duration,
     /// When an out-of-space error was last logged.
     no_space_logged_at: Option<Instant>,
 }
 
 impl ApplyLog {
-    /// Creates a logger. `expected` is `--warning-apply-duration`.
-    pub fn new(expected: Duration) -> ApplyLog {
+    /// Creates a logger. `warning_threshold` is `--warning-apply-duration`.
+    pub fn new(warning_threshold: Duration) -> ApplyLog {
         ApplyLog {
-            expected,
+            warning_threshold,
             no_space_logged_at: None,
         }
     }
@@ -31,10 +31,10 @@ impl ApplyLog {
     pub fn applied(&mut self, data: &[u8], outcome: &Result<Response, ApplyError>, took: Duration) {
         let error = outcome.as_ref().err();
         // A new leader's first entry has no request.
-        if took > self.expected && !data.is_empty() {
+        if took > self.warning_threshold && !data.is_empty() {
             tracing::warn!(
                 took = duration::format(took),
-                expected_duration = duration::format(self.expected),
+                expected_duration = duration::format(self.warning_threshold),
                 prefix = "",
                 request = text::entry(data),
                 response = format_size(outcome),

@@ -80,13 +80,13 @@ pub(crate) struct InjectedFault {
 
 /// Counters of disk operations.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Events {
+pub(crate) struct DiskCounters {
     /// Log segments created after the first.
-    pub cuts: u64,
+    pub segment_cuts: u64,
     /// Completed snapshot files.
     pub snapshots: u64,
     /// Deleted log segments.
-    pub released: u64,
+    pub released_segments: u64,
     /// Operations, by area.
     pub operations: [u64; 3],
 }
@@ -97,7 +97,7 @@ struct State {
     /// Whether the next operation fails.
     armed: bool,
     injected: Option<InjectedFault>,
-    events: Events,
+    counters: DiskCounters,
 }
 
 /// The disk of one member process. Clones share it.
@@ -130,8 +130,8 @@ impl InstrumentedDisk {
         self.state.lock().injected
     }
 
-    pub(crate) fn events(&self) -> Events {
-        self.state.lock().events
+    pub(crate) fn counters(&self) -> DiskCounters {
+        self.state.lock().counters
     }
 
     /// Cuts the power, unless it has failed already. Returns what the next start finds on the disk.
@@ -148,7 +148,7 @@ impl InstrumentedDisk {
     }
 
     /// Runs one operation, or injects the planned fault.
-    fn operate<T>(
+    fn run_operation<T>(
         &self,
         path: &Path,
         kind: Operation,
@@ -156,9 +156,9 @@ impl InstrumentedDisk {
     ) -> io::Result<T> {
         let mut state = self.state.lock();
         let area = Area::for_path(path);
-        state.events.operations[area as usize] += 1;
+        state.counters.operations[area as usize] += 1;
         if let Some(plan) = state.plan {
-            let operations = &state.events.operations;
+            let operations = &state.counters.operations;
             let count = plan
                 .area
                 .map_or(operations.iter().sum(), |area| operations[area as usize]);
@@ -194,8 +194,8 @@ impl InstrumentedDisk {
         result
     }
 
-    fn record(&self, record: impl FnOnce(&mut Events)) {
-        record(&mut self.state.lock().events);
+    fn record(&self, record: impl FnOnce(&mut DiskCounters)) {
+        record(&mut self.state.lock().counters);
     }
 
     fn instrument(&self, path: &Path, inner: Box<dyn DiskFile>) -> Box<dyn DiskFile> {
@@ -213,11 +213,11 @@ fn has_extension(path: &Path, extension: &str) -> bool {
 
 impl Disk for InstrumentedDisk {
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        self.operate(path, Operation::Metadata, || self.disk.create_dir(path))
+        self.run_operation(path, Operation::Metadata, || self.disk.create_dir(path))
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        let file = self.operate(path, Operation::Metadata, || self.disk.create(path))?;
+        let file = self.run_operation(path, Operation::Metadata, || self.disk.create(path))?;
         Ok(self.instrument(path, file))
     }
 
@@ -226,26 +226,26 @@ impl Disk for InstrumentedDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.operate(to, Operation::Metadata, || self.disk.rename(from, to))?;
+        self.run_operation(to, Operation::Metadata, || self.disk.rename(from, to))?;
         if has_extension(from, "tmp") && has_extension(to, "wal") {
-            self.record(|events| events.cuts += 1);
+            self.record(|counters| counters.segment_cuts += 1);
         }
         if has_extension(to, "snap") {
-            self.record(|events| events.snapshots += 1);
+            self.record(|counters| counters.snapshots += 1);
         }
         Ok(())
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.operate(path, Operation::Metadata, || self.disk.remove(path))?;
+        self.run_operation(path, Operation::Metadata, || self.disk.remove(path))?;
         if has_extension(path, "wal") {
-            self.record(|events| events.released += 1);
+            self.record(|counters| counters.released_segments += 1);
         }
         Ok(())
     }
 
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        self.operate(path, Operation::Metadata, || self.disk.remove_dir(path))
+        self.run_operation(path, Operation::Metadata, || self.disk.remove_dir(path))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
@@ -257,7 +257,7 @@ impl Disk for InstrumentedDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.operate(dir, Operation::SyncDir, || self.disk.sync_dir(dir))
+        self.run_operation(dir, Operation::SyncDir, || self.disk.sync_dir(dir))
     }
 }
 
@@ -278,24 +278,24 @@ impl DiskFile for InstrumentedFile {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.disk.operate(&self.path, Operation::Write, || {
+        self.disk.run_operation(&self.path, Operation::Write, || {
             self.inner.write_at(bytes, offset)
         })
     }
 
     fn allocate(&self, size: u64) -> io::Result<()> {
         self.disk
-            .operate(&self.path, Operation::Resize, || self.inner.allocate(size))
+            .run_operation(&self.path, Operation::Resize, || self.inner.allocate(size))
     }
 
     fn truncate(&self, size: u64) -> io::Result<()> {
         self.disk
-            .operate(&self.path, Operation::Resize, || self.inner.truncate(size))
+            .run_operation(&self.path, Operation::Resize, || self.inner.truncate(size))
     }
 
     fn sync_data(&self) -> io::Result<()> {
         self.disk
-            .operate(&self.path, Operation::Sync, || self.inner.sync_data())
+            .run_operation(&self.path, Operation::Sync, || self.inner.sync_data())
     }
 
     fn try_lock(&self) -> io::Result<bool> {

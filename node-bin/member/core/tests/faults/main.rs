@@ -19,7 +19,7 @@ use std::{
 };
 
 use disk::Area;
-use seed::{Coverage, Seed};
+use seed::{Coverage, SeedRun};
 
 /// Number of seeds in a normal run.
 const SEEDS: u64 = 1200;
@@ -64,7 +64,7 @@ fn no_disk_fault_loses_or_changes_acknowledged_writes() {
             if seed >= end {
                 return coverage;
             }
-            let outcome = Seed::new(seed).run(&mut coverage);
+            let outcome = SeedRun::new(seed).run(&mut coverage);
             let outcome =
                 outcome.and_then(|()| PANICS.lock().unwrap().first().cloned().map_or(Ok(()), Err));
             if let Err(error) = outcome {
@@ -99,7 +99,9 @@ fn assert_coverage(coverage: &Coverage) {
         "{coverage:?}"
     );
     assert!(
-        coverage.cuts > SEEDS && coverage.snapshots > SEEDS && coverage.released > SEEDS / 2,
+        coverage.segment_cuts > SEEDS
+            && coverage.snapshots > SEEDS
+            && coverage.released_segments > SEEDS / 2,
         "{coverage:?}"
     );
     for (area, min) in [(Area::Wal, 200), (Area::Snap, 30), (Area::Store, 200)] {
@@ -114,11 +116,11 @@ fn assert_coverage(coverage: &Coverage) {
         );
     }
     assert!(
-        coverage.killed > SEEDS / 4 && coverage.power_lost > SEEDS / 4,
+        coverage.kills > SEEDS / 4 && coverage.power_losses > SEEDS / 4,
         "{coverage:?}"
     );
     assert!(
-        coverage.faults_at_startup > SEEDS / 10 && coverage.replayed > SEEDS,
+        coverage.faults_at_startup > SEEDS / 10 && coverage.replays > SEEDS,
         "{coverage:?}"
     );
     assert!(coverage.compactions > SEEDS / 2, "{coverage:?}");

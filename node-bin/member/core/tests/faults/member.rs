@@ -194,23 +194,23 @@ impl SimulatedMember {
             state_machine,
             ledger,
         };
-        let started = Node::start(
+        let start_result = Node::start(
             node_config(settings, seed),
             storage,
             machine,
             Arc::new(raft_transport),
         );
-        let started = match started {
-            Ok(started) => Arc::new(started),
+        let running_node = match start_result {
+            Ok(running_node) => Arc::new(running_node),
             Err(error) => {
                 transport.stop().await;
                 return Err(format!("starting the node: {error}"));
             }
         };
         // Set only here, so it cannot fail.
-        let _ = node.set(Arc::downgrade(&started));
+        let _ = node.set(Arc::downgrade(&running_node));
         Ok(SimulatedMember {
-            node: started,
+            node: running_node,
             reader,
             durable,
             opened_index,
@@ -290,16 +290,16 @@ fn open_backend(disk: &InstrumentedDisk) -> Result<BoltBackend, String> {
     let path = Path::new(STORE_FILE);
     let io_error = with_context("opening the backend's file");
     if !disk.exists(path).map_err(&io_error)? {
-        let unfinished = path.with_extension("tmp.new");
-        if disk.exists(&unfinished).map_err(&io_error)? {
-            disk.remove(&unfinished).map_err(&io_error)?;
+        let temp_path = path.with_extension("tmp.new");
+        if disk.exists(&temp_path).map_err(&io_error)? {
+            disk.remove(&temp_path).map_err(&io_error)?;
         }
-        let file = StoreFile(disk.create(&unfinished).map_err(&io_error)?);
+        let file = StoreFile(disk.create(&temp_path).map_err(&io_error)?);
         drop(
             BoltBackend::with_disk(file, CACHE_BYTES)
                 .map_err(with_context("creating the backend"))?,
         );
-        disk.rename(&unfinished, path).map_err(&io_error)?;
+        disk.rename(&temp_path, path).map_err(&io_error)?;
     }
     disk.sync_dir(Path::new(SNAP_DIR)).map_err(&io_error)?;
     let file = StoreFile(disk.open(path, Access::ReadWrite).map_err(&io_error)?);

@@ -45,13 +45,13 @@ impl Ledger {
                 format!("entry {} is applied after {}", entry.index, next - 1)
             }
             std::cmp::Ordering::Less => {
-                let before = &ledger_state.entries[entry.index as usize - 1];
-                if before == entry {
+                let recorded_entry = &ledger_state.entries[entry.index as usize - 1];
+                if recorded_entry == entry {
                     return;
                 }
                 format!(
                     "entry {} was of term {} and is of term {}",
-                    entry.index, before.term, entry.term
+                    entry.index, recorded_entry.term, entry.term
                 )
             }
         };
@@ -85,7 +85,7 @@ pub(crate) struct Effect {
 /// The key space after a number of entries.
 pub(crate) struct Model {
     keys: Keyspace,
-    pub compacted: i64,
+    pub compact_revision: i64,
     applied: u64,
     effects: HashMap<u64, Effect>,
     reference_store: Store,
@@ -99,7 +99,7 @@ impl Model {
         );
         Model {
             keys: Keyspace::default(),
-            compacted: -1,
+            compact_revision: -1,
             applied: 0,
             effects: HashMap::new(),
             reference_store: reference_store.expect("an empty backend in memory"),
@@ -172,10 +172,10 @@ impl Model {
             }
         }
         if let Some(compaction) = &request.compaction
-            && compaction.revision > self.compacted
+            && compaction.revision > self.compact_revision
             && compaction.revision <= self.keys.revision
         {
-            self.compacted = compaction.revision;
+            self.compact_revision = compaction.revision;
         }
         self.keys.commit();
         let id = request.header.as_ref().map_or(0, |header| header.id);

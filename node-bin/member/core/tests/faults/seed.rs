@@ -30,16 +30,16 @@ pub(crate) struct Coverage {
     /// Requests without a response that were applied.
     pub indeterminate_applied: u64,
     pub indeterminate_lost: u64,
-    pub cuts: u64,
+    pub segment_cuts: u64,
     pub snapshots: u64,
-    pub released: u64,
+    pub released_segments: u64,
     pub areas: [AreaCoverage; 3],
     pub faults_at_startup: u64,
-    pub killed: u64,
-    pub power_lost: u64,
+    pub kills: u64,
+    pub power_losses: u64,
     pub graceful_stops: u64,
     /// Starts at which the WAL had entries that were missing from the store.
-    pub replayed: u64,
+    pub replays: u64,
     pub compactions: u64,
 }
 
@@ -57,34 +57,34 @@ pub(crate) struct AreaCoverage {
 impl Coverage {
     pub(crate) fn add(&mut self, other: Coverage) {
         let Coverage { areas, .. } = other;
-        for (to, from) in self.areas.iter_mut().zip(areas) {
-            to.operations += from.operations;
-            to.power_losses += from.power_losses;
-            to.io_errors += from.io_errors;
-            to.torn_writes += from.torn_writes;
-            to.interrupted_syncs += from.interrupted_syncs;
-            to.interrupted_metadata_ops += from.interrupted_metadata_ops;
+        for (total, other_area) in self.areas.iter_mut().zip(areas) {
+            total.operations += other_area.operations;
+            total.power_losses += other_area.power_losses;
+            total.io_errors += other_area.io_errors;
+            total.torn_writes += other_area.torn_writes;
+            total.interrupted_syncs += other_area.interrupted_syncs;
+            total.interrupted_metadata_ops += other_area.interrupted_metadata_ops;
         }
         self.processes += other.processes;
         self.acknowledged += other.acknowledged;
         self.indeterminate_applied += other.indeterminate_applied;
         self.indeterminate_lost += other.indeterminate_lost;
-        self.cuts += other.cuts;
+        self.segment_cuts += other.segment_cuts;
         self.snapshots += other.snapshots;
-        self.released += other.released;
+        self.released_segments += other.released_segments;
         self.faults_at_startup += other.faults_at_startup;
-        self.killed += other.killed;
-        self.power_lost += other.power_lost;
+        self.kills += other.kills;
+        self.power_losses += other.power_losses;
         self.graceful_stops += other.graceful_stops;
-        self.replayed += other.replayed;
+        self.replays += other.replays;
         self.compactions += other.compactions;
     }
 
     fn record_disk(&mut self, disk: &InstrumentedDisk) {
-        let events = disk.events();
-        self.cuts += events.cuts;
+        let events = disk.counters();
+        self.segment_cuts += events.segment_cuts;
         self.snapshots += events.snapshots;
-        self.released += events.released;
+        self.released_segments += events.released_segments;
         for (area, operations) in self.areas.iter_mut().zip(events.operations) {
             area.operations += operations;
         }
@@ -114,8 +114,8 @@ enum Outcome {
     Indeterminate,
 }
 
-/// A member under one seed.
-pub(crate) struct Seed {
+/// The simulation of one member under one seed.
+pub(crate) struct SeedRun {
     rng: StdRng,
     settings: SeedSettings,
     disk: FaultDisk,
@@ -124,17 +124,17 @@ pub(crate) struct Seed {
     workload: Workload,
     outcomes: HashMap<u64, Outcome>,
     /// Requests of earlier processes that are not checked yet.
-    unchecked: Vec<u64>,
+    unchecked_requests: Vec<u64>,
     /// The last index that the store reported as durable.
-    durable: u64,
+    durable_index: u64,
     /// Current step, for error reports.
     phase: &'static str,
 }
 
-impl Seed {
+impl SeedRun {
     pub(crate) fn new(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        Seed {
+        SeedRun {
             settings: SeedSettings::generate(&mut rng),
             rng,
             disk: FaultDisk::new(seed),
@@ -142,8 +142,8 @@ impl Seed {
             model: Model::new(),
             workload: Workload::new(),
             outcomes: HashMap::new(),
-            unchecked: Vec::new(),
-            durable: 0,
+            unchecked_requests: Vec::new(),
+            durable_index: 0,
             phase: "nothing",
         }
     }
@@ -243,14 +243,14 @@ impl Seed {
 
     /// Crashes the process and returns the disk for the next one.
     fn crash_process(&mut self, disk: &InstrumentedDisk, coverage: &mut Coverage) -> FaultDisk {
-        let stopped = disk
+        let has_lost_power = disk
             .injected()
             .is_some_and(|injected| injected.fault_kind == FaultKind::PowerLoss);
-        if stopped || self.rng.random_bool(0.5) {
-            coverage.power_lost += 1;
+        if has_lost_power || self.rng.random_bool(0.5) {
+            coverage.power_losses += 1;
             disk.lose_power()
         } else {
-            coverage.killed += 1;
+            coverage.kills += 1;
             disk.kill()
         }
     }
@@ -265,13 +265,13 @@ impl Seed {
         if disk.injected().is_none() && self.rng.random_bool(0.2) {
             let durable = member.durable.clone();
             member.stop().await;
-            self.durable = durable.load(std::sync::atomic::Ordering::Acquire);
+            self.durable_index = durable.load(std::sync::atomic::Ordering::Acquire);
             self.disk = disk.kill();
             coverage.graceful_stops += 1;
             return Ok(());
         }
         // Read before the power fails, so that only completed writes count.
-        self.durable = member.durable();
+        self.durable_index = member.durable();
         self.disk = self.crash_process(disk, coverage);
         member.stop().await;
         Ok(())
@@ -291,8 +291,8 @@ impl Seed {
         self.phase = "looking";
         if let Err(error) = self.check_state(member, coverage) {
             // The store reads rows from the disk, which may have failed.
-            let unreadable = error.contains("reading the store failed");
-            return if unreadable && disk.injected().is_some() {
+            let is_read_error = error.contains("reading the store failed");
+            return if is_read_error && disk.injected().is_some() {
                 Ok(())
             } else {
                 Err(error)
@@ -309,10 +309,10 @@ impl Seed {
         coverage: &mut Coverage,
     ) -> Result<(), String> {
         self.ledger.violation().map_or(Ok(()), Err)?;
-        if member.opened_index < self.durable {
+        if member.opened_index < self.durable_index {
             return Err(format!(
                 "the store is at entry {}, {} was durable",
-                member.opened_index, self.durable
+                member.opened_index, self.durable_index
             ));
         }
         let applied = member.node.status().applied;
@@ -323,10 +323,10 @@ impl Seed {
             ));
         }
         // One of the entries is the empty entry of the new leader.
-        coverage.replayed += u64::from(member.opened_index + 1 < applied);
+        coverage.replays += u64::from(member.opened_index + 1 < applied);
         self.model.catch_up(&self.ledger)?;
         self.check_matches_model(member)?;
-        for id in std::mem::take(&mut self.unchecked) {
+        for id in std::mem::take(&mut self.unchecked_requests) {
             self.check_outcome(id, member, coverage)
                 .map_err(|error| format!("request {id}: {error}"))?;
         }
@@ -337,24 +337,29 @@ impl Seed {
         let reader = &member.reader;
         let model = &self.model;
         let revisions = (reader.revision(), reader.compact_revision());
-        if revisions != (model.revision(), model.compacted) {
-            let expected = (model.revision(), model.compacted);
+        if revisions != (model.revision(), model.compact_revision) {
+            let expected = (model.revision(), model.compact_revision);
             return Err(format!(
                 "present and compact revision are {revisions:?} instead of {expected:?}"
             ));
         }
-        let all = request::all_keys();
-        let found = reader.range(&all).map_err(|error| error.to_string())?;
+        let all_keys_request = request::all_keys();
+        let response = reader
+            .range(&all_keys_request)
+            .map_err(|error| error.to_string())?;
         let expected = model.rows();
-        if found.kvs != expected {
+        if response.kvs != expected {
             return Err(format!(
                 "the rows are {:?} instead of {expected:?}",
-                found.kvs
+                response.kvs
             ));
         }
         // At the compact revision itself, the hash depends on the progress of the compaction.
-        for revision in [model.revision(), (model.revision() + model.compacted) / 2] {
-            if revision > model.compacted && revision > 0 {
+        for revision in [
+            model.revision(),
+            (model.revision() + model.compact_revision) / 2,
+        ] {
+            if revision > model.compact_revision && revision > 0 {
                 let actual = hash(reader, revision)?;
                 let expected = model.hash(revision)?;
                 if actual != expected {
@@ -389,10 +394,10 @@ impl Seed {
                 ))
             }
             (Outcome::Acknowledged(_), Some(effect)) => {
-                let written = effect.writes.iter().try_for_each(|(key, value)| {
+                let result = effect.writes.iter().try_for_each(|(key, value)| {
                     self.check_written(member, key, value.as_ref(), effect.revision)
                 });
-                written.map_err(|error| format!("revision {}: {error}", effect.revision))
+                result.map_err(|error| format!("revision {}: {error}", effect.revision))
             }
             (Outcome::Rejected, None) => Ok(()),
             (Outcome::Indeterminate, effect) => {
@@ -411,7 +416,7 @@ impl Seed {
         value: Option<&Bytes>,
         revision: i64,
     ) -> Result<(), String> {
-        if revision < self.model.compacted {
+        if revision < self.model.compact_revision {
             return Ok(());
         }
         let request = request::get_at(key, revision);
@@ -444,7 +449,7 @@ impl Seed {
             while sent < requests && in_flight.len() < concurrency {
                 let (id, data) = self.workload.next(&mut self.rng, member.reader.revision());
                 self.outcomes.insert(id, Outcome::Indeterminate);
-                self.unchecked.push(id);
+                self.unchecked_requests.push(id);
                 sent += 1;
                 in_flight.push(async move { (id, member.node.propose(id, data).await) });
             }
@@ -455,8 +460,8 @@ impl Seed {
             let outcome = match response {
                 Ok(outcome) => {
                     coverage.acknowledged += 1;
-                    let compacted = matches!(outcome, Ok(Response::Compaction(_)));
-                    coverage.compactions += u64::from(compacted);
+                    let is_compaction = matches!(outcome, Ok(Response::Compaction(_)));
+                    coverage.compactions += u64::from(is_compaction);
                     Outcome::Acknowledged(outcome.ok().as_ref().and_then(revision))
                 }
                 Err(error) => {

@@ -53,17 +53,18 @@ impl AdmissionCheck {
         })
     }
 
-    /// Forgets the conflicts at URLs that the operator has deleted from the file, which holds `list`.
+    /// Discards the conflicts at URLs that the operator has deleted from the file, which holds `list`.
     ///
-    /// A URL in `member_urls` belongs to this member's own cluster, so the other cluster has probably replaced this one.
-    /// Its conflict is forgotten only if this cluster is serving anyway, which shows that the operator has chosen it.
+    /// A URL in `member_urls` belongs to this member's own cluster, so the other cluster has probably replaced this
+    /// one. Its conflict is discarded only if this cluster is serving anyway, which shows that the operator has chosen
+    /// it.
     pub(crate) fn dismiss_unlisted(
         &mut self,
         list: &MemberList,
         member_urls: &BTreeSet<String>,
         survey: &Survey,
     ) {
-        let listed: BTreeSet<_> = list
+        let listed_urls: BTreeSet<_> = list
             .0
             .iter()
             .flat_map(|member| member.urls.clone())
@@ -71,14 +72,14 @@ impl AdmissionCheck {
         let is_serving = survey.running_in(self.cluster).any(|peer| peer.is_admitted);
         self.previously_listed
             .extend(self.conflicts.keys().cloned());
-        for url in self.previously_listed.difference(&listed) {
+        for url in self.previously_listed.difference(&listed_urls) {
             if is_serving || !member_urls.contains(url) {
                 self.conflicts.remove(url);
                 // A peer that is running reports its record again, until its own file has changed too.
                 self.last_responses.remove_conflicts_at(url);
             }
         }
-        self.previously_listed.extend(listed);
+        self.previously_listed.extend(listed_urls);
     }
 
     /// Records one round of responses.
@@ -91,7 +92,7 @@ impl AdmissionCheck {
         let is_majority = 2 * (1 + peers.count()) > list.0.len();
         self.last_responses
             .0
-            .retain(|_, earlier| match earlier.running() {
+            .retain(|_, earlier_response| match earlier_response.running() {
                 // A minority that is down must not keep the majority from starting.
                 Some(peer) if peer.cluster == local_cluster.0 => {
                     !is_majority || !peer.conflicts.is_empty()
@@ -108,12 +109,12 @@ impl AdmissionCheck {
         let last_responses = &self.last_responses;
         self.conflicts
             .retain(|url, _| !belongs_to_cluster(last_responses, url, local_cluster));
-        for url in list.0.iter().flat_map(|listed| &listed.urls) {
-            let admitted = last_responses
+        for url in list.0.iter().flat_map(|listed_member| &listed_member.urls) {
+            let admitted_response = last_responses
                 .0
                 .get(url)
                 .filter(|response| response.is_admitted());
-            if let Some(other) = admitted
+            if let Some(other) = admitted_response
                 .and_then(Response::cluster)
                 .filter(|id| *id != local_cluster)
             {
@@ -128,13 +129,13 @@ impl AdmissionCheck {
         let last_responses = &self.last_responses;
         // A peer's record counts too, because that peer's votes could give this member a quorum.
         let is_binding = last_responses.has_yielded(local_cluster) && !self.is_pinned;
-        let reported = last_responses
+        let reported_conflicts = last_responses
             .running_in(local_cluster)
             .flat_map(|peer| &peer.conflicts);
-        let reported = reported.filter(|(url, _)| {
+        let reported_conflicts = reported_conflicts.filter(|(url, _)| {
             is_binding && !belongs_to_cluster(last_responses, url, local_cluster)
         });
-        if let Some((url, other)) = self.conflicts.iter().chain(reported).next() {
+        if let Some((url, other)) = self.conflicts.iter().chain(reported_conflicts).next() {
             let other = ClusterId(*other);
             return Some(format!(
                 "the listed members belong to two clusters, {local_cluster} and {other}. Cluster {other} was serving first, at \
@@ -156,31 +157,31 @@ impl AdmissionCheck {
         let responses = || {
             list.0
                 .iter()
-                .map(|listed| last_responses.response_for(&listed.urls))
+                .map(|listed_member| last_responses.response_for(&listed_member.urls))
         };
         let peers = responses().filter(|response| response.cluster() == Some(local_cluster));
-        let foreign = || {
+        let foreign_responses = || {
             responses().filter(|response| {
                 response
                     .cluster()
                     .is_some_and(|id| last_responses.opposes(id, local_cluster))
             })
         };
-        foreign().all(|response| {
+        foreign_responses().all(|response| {
             response
                 .running()
                 .is_some_and(|peer| !peer.is_admitted && !peer.is_unopposed)
-        }) && 1 + peers.count() > foreign().count()
+        }) && 1 + peers.count() > foreign_responses().count()
     }
 
     /// Describes a listed member of the same cluster whose membership is newer than `index`, if there is one.
     pub(crate) fn newer_membership(&self, list: &MemberList, index: u64) -> Option<String> {
-        list.0.iter().find_map(|listed| {
-            let peer = self.last_responses.response_for(&listed.urls).running()?;
+        list.0.iter().find_map(|listed_member| {
+            let peer = self.last_responses.response_for(&listed_member.urls).running()?;
             (peer.cluster == self.cluster.0 && peer.membership_index > index).then(|| format!(
                 "{} knows of membership changes that this member is missing; waiting to catch up. If this lasts, see \
                  \"Outdated data\" in the manual's page on --members-file",
-                listed.name
+                listed_member.name
             ))
         })
     }

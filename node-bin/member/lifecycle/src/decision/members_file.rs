@@ -67,15 +67,15 @@ impl Observation {
         let list = self.list.as_deref()?;
         let name = &config.name;
         let path = self.settings.path.display();
-        let advertised = url::strings(&config.advertise_peer_urls);
+        let advertised_urls = url::strings(&config.advertise_peer_urls);
         match list.find_by_name(name) {
             None => Err(format!(
                 "waiting, because {path} does not list this member's name, {name:?}"
             )),
-            Some(local_entry) if !local_entry.has_urls(&advertised) => Err(format!(
+            Some(local_entry) if !local_entry.has_urls(&advertised_urls) => Err(format!(
                 "waiting, because {path} lists {name} at {}, but --initial-advertise-peer-urls is {}",
                 local_entry.urls.join(","),
-                advertised.join(",")
+                advertised_urls.join(",")
             )),
             Some(local_entry) => Ok((list, local_entry)),
         }
@@ -83,17 +83,17 @@ impl Observation {
 }
 
 /// Returns the condition of intact files on which Raft must not start without asking the listed members.
-pub(crate) fn classify(config: &Config, stored: &StoredMember) -> Option<DataState> {
-    if stored.is_removed {
+pub(crate) fn classify(config: &Config, stored_member: &StoredMember) -> Option<DataState> {
+    if stored_member.is_removed {
         return Some(DataState::Removed);
     }
-    let urls = stored.peer_urls.clone()?;
-    (!are_advertised(config, &urls)).then_some(DataState::OtherUrls(stored.ids, urls))
+    let urls = stored_member.peer_urls.clone()?;
+    (!are_advertised(config, &urls)).then_some(DataState::OtherUrls(stored_member.ids, urls))
 }
 
 fn are_advertised(config: &Config, urls: &[String]) -> bool {
-    let advertised = url::strings(&config.advertise_peer_urls);
-    advertised.iter().collect::<BTreeSet<_>>() == urls.iter().collect()
+    let advertised_urls = url::strings(&config.advertise_peer_urls);
+    advertised_urls.iter().collect::<BTreeSet<_>>() == urls.iter().collect()
 }
 
 pub(super) fn decide(
@@ -102,10 +102,10 @@ pub(super) fn decide(
     observation: &Observation,
 ) -> Result<NextStep, HealError> {
     let known_cluster = local.cluster(config)?;
-    if let DataState::OtherUrls(ids, stored) = &local.data
+    if let DataState::OtherUrls(ids, stored_urls) = &local.data
         && !observation.wal_id_survey.confirms_removal(ids.cluster_id)
     {
-        return decide_with_other_urls(config, observation, *ids, stored);
+        return decide_with_other_urls(config, observation, *ids, stored_urls);
     }
     let (list, local_entry) = match observation.entry(config) {
         Ok(entry) => entry,
@@ -146,7 +146,7 @@ fn decide_with_other_urls(
     config: &Config,
     observation: &Observation,
     ids: Metadata,
-    stored: &[String],
+    stored_urls: &[String],
 ) -> Result<NextStep, HealError> {
     let lists = observation
         .member_lists
@@ -156,7 +156,7 @@ fn decide_with_other_urls(
     if members.any(|member| member.id == ids.node_id && are_advertised(config, &member.peer_urls)) {
         return Ok(NextStep::Restart);
     }
-    let reason = describe_other_urls(config, ids, stored);
+    let reason = describe_other_urls(config, ids, stored_urls);
     match &observation.list {
         Ok(list) if list.0.iter().all(|member| member.name == config.name) => {
             Err(HealError::OtherUrls(reason))
@@ -166,13 +166,17 @@ fn decide_with_other_urls(
     }
 }
 
-pub(crate) fn describe_other_urls(config: &Config, ids: Metadata, stored: &[String]) -> String {
+pub(crate) fn describe_other_urls(
+    config: &Config,
+    ids: Metadata,
+    stored_urls: &[String],
+) -> String {
     format!(
         "the data directory belongs to member {} at {}, but --initial-advertise-peer-urls is {}. A member that moves \
          needs `etcdctl member update` first, and a clone needs `etcdutl repair` and a restore; see \"Different peer \
          URLs\" in the manual's page on --members-file",
         ids.node_id,
-        stored.join(","),
+        stored_urls.join(","),
         url::strings(&config.advertise_peer_urls).join(",")
     )
 }
@@ -217,9 +221,10 @@ fn join_or_heal(
     }
     // The member that has dropped this one may have been down when the removal was confirmed.
     observation.wal_id_survey.check_not_dropped(cluster)?;
-    let old = leader.members.iter().find(is_local);
-    let is_healing =
-        local.is_healing || old.is_some_and(|old| has_started(old) || local.finding().is_some());
+    let old_member = leader.members.iter().find(is_local);
+    let is_healing = local.is_healing
+        || old_member
+            .is_some_and(|old_member| has_started(old_member) || local.finding().is_some());
     if is_healing {
         local.check_interval(config)?;
     }
@@ -286,9 +291,9 @@ fn no_leader_reason(cluster: ClusterId, survey: &Survey) -> String {
              --members-file, and without --force-new-cluster"
         ),
         None => {
-            let running =
+            let running_members =
                 (survey.0.iter()).filter(|(_, response)| response.cluster() == Some(cluster));
-            let urls: Vec<_> = running.map(|(url, _)| &**url).collect();
+            let urls: Vec<_> = running_members.map(|(url, _)| &**url).collect();
             format!(
                 "waiting for a leader of cluster {cluster}, which needs a majority of its voters (running: \
                  [{}]). If too many are lost for good, see \"Quorum loss\" in the manual",
@@ -349,9 +354,12 @@ fn bootstrap(observation: &Observation, list: &MemberList, local_entry: &ListedM
         restores: settings.snapshot_file.is_some(),
         has_root_password: settings.root_password_file.is_some(),
     };
-    let others = list.0.iter().filter(|listed| *listed != local_entry);
+    let others = list
+        .0
+        .iter()
+        .filter(|listed_member| *listed_member != local_entry);
     let objections: Vec<_> = others
-        .filter_map(|listed| objection(listed, list, &terms, survey))
+        .filter_map(|listed_member| objection(listed_member, list, &terms, survey))
         .collect();
     let text = if terms.first != local_entry.name {
         format!(
@@ -374,13 +382,13 @@ fn bootstrap(observation: &Observation, list: &MemberList, local_entry: &ListedM
 
 /// Returns why a listed member stands in the way of a new cluster, if it does.
 fn objection(
-    listed: &ListedMember,
+    listed_member: &ListedMember,
     list: &MemberList,
     local_terms: &BootstrapTerms,
     survey: &Survey,
 ) -> Option<String> {
-    let name = &listed.name;
-    let report = match survey.response_for(&listed.urls) {
+    let name = &listed_member.name;
+    let report = match survey.response_for(&listed_member.urls) {
         Response::NoResponse(error) => return Some(format!("{name} does not respond ({error})")),
         Response::Unsupported(_) => return Some(format!("{name} runs without --members-file")),
         Response::Report(report) => report,

@@ -92,8 +92,8 @@ pub(super) fn decide(
     }
     Ok(match observation.own_clusters(known_cluster)[..] {
         [cluster] => join_or_heal(config, local, observation, cluster)?,
-        [one, other, ..] => wait(format!(
-            "clusters {one} and {other} both list this member; choose one with --self-heal-cluster-id"
+        [first, second, ..] => wait(format!(
+            "clusters {first} and {second} both list this member; choose one with --self-heal-cluster-id"
         )),
         [] if is_new(config, local)
             && observation.listing_clusters.is_empty()
@@ -148,8 +148,8 @@ fn join_or_heal(
     } else if view.statuses.iter().any(|status| status.id == id) {
         return Err(HealError::Alive(id));
     }
-    Ok(match missing_majority(id, view) {
-        Some(missing) => wait(missing),
+    Ok(match quorum_wait_reason(id, view) {
+        Some(reason) => wait(reason),
         None if is_other_member && has_started(member) => return Err(HealError::OtherMember(id)),
         None if is_other_member => return Err(HealError::Readded(id)),
         // Wait until peers connect to this process under that ID, so that a clone of the machine cannot remove the
@@ -186,7 +186,7 @@ fn other_learners(id: MemberId, view: &ClusterView) -> usize {
 /// toward the remaining quorum, because they may stop too.
 pub(crate) fn is_replaceable(id: MemberId, mut view: ClusterView, max_learners: usize) -> bool {
     view.statuses.retain(|status| !status.has_fault);
-    missing_majority(id, &view).is_none() && other_learners(id, &view) < max_learners
+    quorum_wait_reason(id, &view).is_none() && other_learners(id, &view) < max_learners
 }
 
 /// Builds the status text for a member that is missing from its own cluster's member list. `other_cluster` is another
@@ -208,26 +208,27 @@ fn unlisted_reason(known_cluster: Option<ClusterId>, other_cluster: Option<Clust
     )
 }
 
-/// Returns why self-healing must wait, or `None` if a quorum of the voters agrees on a leader. `old` does not count
+/// Returns why self-healing must wait, or `None` if a quorum of the voters agrees on a leader. `old_id` does not count
 /// toward that quorum.
-fn missing_majority(old: MemberId, view: &ClusterView) -> Option<String> {
+fn quorum_wait_reason(old_id: MemberId, view: &ClusterView) -> Option<String> {
     let voters: Vec<_> = view
         .members
         .iter()
         .filter(|member| !member.is_learner)
         .collect();
-    let is_eligible_voter = |id: MemberId| id != old && voters.iter().any(|voter| voter.id == id);
-    let with_leader = || {
+    let is_eligible_voter =
+        |id: MemberId| id != old_id && voters.iter().any(|voter| voter.id == id);
+    let statuses_with_leader = || {
         view.statuses
             .iter()
             .filter(|status| is_eligible_voter(status.id) && is_eligible_voter(status.leader))
     };
     let followers = |reference: &MemberStatus| {
-        with_leader()
+        statuses_with_leader()
             .filter(|status| status.leader == reference.leader)
             .count()
     };
-    let healthy = with_leader().map(followers).max().unwrap_or(0);
+    let healthy = statuses_with_leader().map(followers).max().unwrap_or(0);
     let needed = voters.len() / 2 + 1;
     (healthy < needed || !view.is_current).then(|| match &view.error {
         Some(RpcError { is_auth_failure: true, message: text }) => format!("the other members reject this member's credentials: {text}"),
@@ -243,17 +244,17 @@ fn missing_majority(old: MemberId, view: &ClusterView) -> Option<String> {
 /// self-healing can resume after a crash at any point.
 fn resume(record: &HealingRecord, view: &ClusterView) -> Result<NextStep, HealError> {
     let cluster = ClusterId(record.cluster_id);
-    let old = MemberId(record.old_id);
-    if let Some(missing) = missing_majority(old, view) {
+    let old_id = MemberId(record.old_id);
+    if let Some(reason) = quorum_wait_reason(old_id, view) {
         return Ok(wait(format!(
-            "{missing} (member.healing names cluster {cluster})"
+            "{reason} (member.healing names cluster {cluster})"
         )));
     }
-    if view.members.iter().any(|member| member.id == old) {
-        if view.statuses.iter().any(|status| status.id == old) {
-            return Err(HealError::Alive(old));
+    if view.members.iter().any(|member| member.id == old_id) {
+        if view.statuses.iter().any(|status| status.id == old_id) {
+            return Err(HealError::Alive(old_id));
         }
-        return Ok(NextStep::Heal(HealStep::RemoveOld(old, view.clone())));
+        return Ok(NextStep::Heal(HealStep::RemoveOld(old_id, view.clone())));
     }
     let holder = view.members.iter().find(|member| match record.new_id {
         Some(id) => member.id.0 == id,
@@ -267,7 +268,7 @@ fn resume(record: &HealingRecord, view: &ClusterView) -> Result<NextStep, HealEr
             record.clone(),
             view.clone(),
         ))),
-        (Some(new), _) if !has_started(new) => Ok(join(cluster, new.id, view)),
+        (Some(new_member), _) if !has_started(new_member) => Ok(join(cluster, new_member.id, view)),
         // The new ID is recorded before the new member starts, so any other member that has started is an operator's.
         (Some(_), Some(_)) => Ok(NextStep::Heal(HealStep::StartOver)),
         _ => Err(HealError::Removed),

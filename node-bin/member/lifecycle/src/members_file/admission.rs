@@ -39,14 +39,14 @@ pub(super) async fn admit(
     gate: &ReadinessGate,
 ) -> Result<bool, HealError> {
     let caught_up = CancellationToken::new();
-    let catching_up = async {
+    let catch_up_task = async {
         catch_up(member).await?;
         caught_up.cancel();
         pending().await
     };
     tokio::select! {
-        error = catching_up => error,
-        admitted = check_until_admitted(mode, member, gate, &caught_up) => admitted,
+        error = catch_up_task => error,
+        result = check_until_admitted(mode, member, gate, &caught_up) => result,
     }
 }
 
@@ -67,8 +67,8 @@ async fn catch_up(member: &RunningMember) -> Result<(), HealError> {
         "the cluster has lost data that this member has: entry {committed} is committed here, but the leader has only \
          committed entry {index}. The other members were probably restored from older copies"
     );
-    let lost = lost_data::fence(&member.config, member.id(), reason).await;
-    Err(HealError::LostData(lost))
+    let error = lost_data::fence(&member.config, member.id(), reason).await;
+    Err(HealError::LostData(error))
 }
 
 async fn check_until_admitted(
@@ -78,20 +78,20 @@ async fn check_until_admitted(
     caught_up: &CancellationToken,
 ) -> Result<bool, HealError> {
     let had_auth = member.reader.auth().enabled();
-    let mut saved = mode.checks.lock().conflicts.clone();
-    let mut check = match mode.interrupted.lock().take() {
+    let mut saved_conflicts = mode.checks.lock().conflicts.clone();
+    let mut check = match mode.interrupted_check.lock().take() {
         Some((ids, check)) if ids == member.ids => check,
         _ => AdmissionCheck::new(
             member.ids.cluster_id,
             mode.cx.settings.cluster_id,
-            saved.clone(),
+            saved_conflicts.clone(),
         ),
     };
     let grace_deadline = Instant::now() + SOLE_VOTER_GRACE / member.config.upkeep_speed;
     let mut last_list = None;
     loop {
         // A broken file neither keeps an intact member out of service, nor turns the checks off.
-        last_list = mode.file.loaded().await.ok().or(last_list);
+        last_list = mode.file.wait_until_loaded().await.ok().or(last_list);
         let list = last_list.clone().unwrap_or_else(|| stored_list(member));
         // The deciding survey must start after the quorum has formed, because any member of it may have an objection.
         let has_quorum = caught_up.is_cancelled();
@@ -103,23 +103,25 @@ async fn check_until_admitted(
             check.dismiss_unlisted(&list, &urls, &survey);
         }
         check.observe(&list, survey);
-        if saved != check.conflicts && save_conflicts(mode, member, check.conflicts.clone()).await {
-            saved.clone_from(&check.conflicts);
+        if saved_conflicts != check.conflicts
+            && save_conflicts(mode, member, check.conflicts.clone()).await
+        {
+            saved_conflicts.clone_from(&check.conflicts);
         }
         let conflict = check.conflict(&list, has_published(member));
-        let outdated = {
+        let outdated_reason = {
             let mut checks = mode.checks.lock();
             checks.is_opposed = conflict.is_some();
             checks.conflicts = check.conflicts.clone();
             check.newer_membership(&list, checks.membership_index(member))
         };
-        let outdated = outdated.or_else(|| {
+        let outdated_reason = outdated_reason.or_else(|| {
             let is_sole = has_published(member) && member.voters().len() == 1;
             (is_sole && !check.have_all_responded(&list, &member.config.name) && Instant::now() < grace_deadline)
                 .then(|| "waiting up to 35 s for the other listed members, in case this member's data is outdated".into())
         });
-        gate.set_may_campaign_alone(outdated.is_none());
-        let mut objection = conflict.or(outdated);
+        gate.set_may_campaign_alone(outdated_reason.is_none());
+        let mut objection = conflict.or(outdated_reason);
         if objection.is_none() && !has_quorum {
             gate.set(Admission::AwaitingLeader);
             let _ = timeout(RETRY_DELAY, caught_up.cancelled()).await;
@@ -139,7 +141,7 @@ async fn check_until_admitted(
         gate.set(Admission::Blocked(reason));
         if gate.is_local_only() {
             tracing::warn!("members file: restarting the member to disconnect its clients");
-            *mode.interrupted.lock() = Some((member.ids, check));
+            *mode.interrupted_check.lock() = Some((member.ids, check));
             return Ok(false);
         }
         sleep(RETRY_DELAY).await;
@@ -161,15 +163,15 @@ fn stored_list(member: &RunningMember) -> Arc<MemberList> {
 /// A failure is not fatal, because exiting would lose the record in memory too.
 async fn save_conflicts(mode: &MembersFile, member: &RunningMember, conflicts: Conflicts) -> bool {
     let id = member.id();
-    let saved = mode
+    let result = mode
         .cx
         .dir
         .run_blocking(move |dir| dir.save_conflicts(id, &conflicts))
         .await;
-    if let Err(error) = &saved {
+    if let Err(error) = &result {
         mode.cx.set_warning("waiting", &error.to_string());
     }
-    saved.is_ok()
+    result.is_ok()
 }
 
 fn warn_about_ignored_flags(mode: &MembersFile, member: &RunningMember, had_auth: bool) {

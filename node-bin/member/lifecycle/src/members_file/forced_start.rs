@@ -38,8 +38,10 @@ pub async fn check_forced_start(
         "members file: the list is ignored until this member is restarted without --force-new-cluster"
     );
     let list = ListFile::new(settings.path.clone(), 1).read().await;
-    let listed = list.iter().flat_map(|list| &list.0);
-    let mut urls: BTreeSet<_> = listed.flat_map(|listed| listed.urls.clone()).collect();
+    let listed_members = list.iter().flat_map(|list| &list.0);
+    let mut urls: BTreeSet<_> = listed_members
+        .flat_map(|listed_member| listed_member.urls.clone())
+        .collect();
     let report = Report {
         name: config.name.clone(),
         urls: url::strings(&config.advertise_peer_urls),
@@ -52,7 +54,7 @@ pub async fn check_forced_start(
     listener.set_report(Some(report.json()));
     let security = PeerSecurity::load(config, &Default::default(), network)?;
     let peers = PeerClient::new(Client::with_connector(security.connector(), timeout), None);
-    let surveying = async {
+    let survey_loop = async {
         // Keep announcing after a conflict is found, so that the other member finds it too.
         let started = Instant::now();
         let mut conflict = None;
@@ -70,7 +72,7 @@ pub async fn check_forced_start(
         conflict.map_or(Ok(()), |(url, _)| Err(HealError::OthersRunning(url)))
     };
     tokio::select! {
-        result = surveying => result,
+        result = survey_loop => result,
         never = listener.listen(listeners, &config.listen_peer_urls, security.tls().cloned()) => match never {},
     }
 }

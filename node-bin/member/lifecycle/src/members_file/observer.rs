@@ -41,7 +41,7 @@ impl<'a> Observer<'a> {
         listener: &PassiveListener,
     ) -> &Observation {
         let config = &self.mode.cx.config;
-        let list = self.mode.file.loaded().await;
+        let list = self.mode.file.wait_until_loaded().await;
         if list != self.observation.list {
             self.listening_since = Instant::now();
         }
@@ -50,8 +50,13 @@ impl<'a> Observer<'a> {
         let peers = client.peers();
         let timeout = config.peer_dial_timeout();
         if let (DataState::OtherUrls(ids, _), Ok(list)) = (&local.data, &observation.list) {
-            let others = list.0.iter().filter(|listed| listed.name != config.name);
-            let urls: Vec<_> = others.flat_map(|listed| listed.urls.clone()).collect();
+            let others = list
+                .0
+                .iter()
+                .filter(|listed_member| listed_member.name != config.name);
+            let urls: Vec<_> = others
+                .flat_map(|listed_member| listed_member.urls.clone())
+                .collect();
             let query = observation.wal_id_survey.query(
                 peers,
                 urls.iter().cloned().collect(),
@@ -75,7 +80,7 @@ impl<'a> Observer<'a> {
         let mut urls: BTreeSet<_> = list
             .0
             .iter()
-            .flat_map(|listed| listed.urls.clone())
+            .flat_map(|listed_member| listed_member.urls.clone())
             .collect();
         urls.retain(|url| !local_entry.urls.contains(url));
         observation

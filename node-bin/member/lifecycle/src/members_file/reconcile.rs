@@ -11,7 +11,7 @@ use kvstore::{
     pb::etcdserverpb::{AlarmRequest, alarm_request::AlarmAction},
 };
 use node_member_core::{
-    backend::ServerBackend, error::RequestError, membership::rules::is_learner_ready,
+    backend::ServerBackend, error::RequestError, membership::rules::check_learner_ready,
     readiness::ReadinessGate, server::RunningMember,
 };
 use node_telemetry::metrics::chores::MembersFileMetrics;
@@ -46,7 +46,7 @@ pub(super) fn view<'a>(
 ) -> View<'a> {
     View {
         cluster: member.ids.cluster_id,
-        local: member.id(),
+        local_id: member.id(),
         leader: member.node.status().leader,
         is_healthy: member.trouble().is_none(),
         list,
@@ -63,7 +63,7 @@ pub(super) struct Reconciler<'a> {
     /// The state that was last logged: whether the cluster differed from the list, and what blocked a change.
     last_reported: (bool, Option<Blocker>),
     /// The learners that are not live or do not hold the list, and since when.
-    unavailable: BTreeMap<MemberId, Instant>,
+    unavailable_learners: BTreeMap<MemberId, Instant>,
 }
 
 impl<'a> Reconciler<'a> {
@@ -77,33 +77,33 @@ impl<'a> Reconciler<'a> {
             file,
             metrics,
             last_reported: (false, None),
-            unavailable: BTreeMap::new(),
+            unavailable_learners: BTreeMap::new(),
         }
     }
 
     /// Runs until another member reports that this one has been removed. Raft alone cannot tell a member that knows
     /// none of the current members.
-    pub(super) async fn until_removed(mut self, gate: &ReadinessGate) {
+    pub(super) async fn run_until_removed(mut self, gate: &ReadinessGate) {
         let member = self.member;
         loop {
-            let list = self.file.loaded().await;
+            let list = self.file.wait_until_loaded().await;
             let status = member.node.status();
             // The read waits until the changes of earlier leaders have been applied.
             let is_leader = status.leader == Some(member.id())
                 && gate.blocked_reason().is_none()
                 && has_published(member)
-                && member.try_linearizable().await.is_ok();
+                && member.try_wait_linearizable().await.is_ok();
             let members = member.reader.members();
-            let differs = !list.as_ref().is_ok_and(|list| is_in_sync(list, &members));
+            let differs_from_list = !list.as_ref().is_ok_and(|list| is_in_sync(list, &members));
             let mut survey = Survey::default();
-            if is_leader || differs || status.leader.is_none() {
+            if is_leader || differs_from_list || status.leader.is_none() {
                 survey = Survey::run_from_member(member, list.as_deref().ok()).await;
             }
             if survey.confirms_removal(member.ids.cluster_id) {
                 return;
             }
             if !is_leader {
-                self.unavailable.clear();
+                self.unavailable_learners.clear();
             }
             let outcome = match &list {
                 Err(error) => blocked("unusable_file", "", error.clone()),
@@ -111,7 +111,7 @@ impl<'a> Reconciler<'a> {
                     let view = view(member, list, &members, &survey);
                     self.reconcile_as_leader(&view, status.term).await
                 }
-                Ok(_) if !differs || !has_published(member) => Ok(()),
+                Ok(_) if !differs_from_list || !has_published(member) => Ok(()),
                 Ok(_) if status.leader.is_none() => {
                     let text = "this member has no leader; a majority of the current voters must be running, including \
                                 any that the list omits";
@@ -119,22 +119,22 @@ impl<'a> Reconciler<'a> {
                 }
                 Ok(list) => view(member, list, &members, &survey).check_agreement(),
             };
-            self.report_state(differs, outcome.err());
+            self.report_state(differs_from_list, outcome.err());
             sleep(INTERVAL).await;
         }
     }
 
     async fn reconcile_as_leader(&mut self, view: &View<'_>, term: u64) -> Result<(), Blocker> {
-        let stalled = self.stalled_learners(view);
-        let change = view.next_change(&stalled)?;
-        let changing = async {
+        let stalled_ids = self.stalled_learners(view);
+        let change = view.next_change(&stalled_ids)?;
+        let apply_change = async {
             self.clear_alarms_of_removed(view).await?;
             match change {
                 Some(change) => self.apply(change, view, term).await,
                 None => Ok(()),
             }
         };
-        changing.await.or_else(|error| {
+        apply_change.await.or_else(|error| {
             let text = format!("the last membership change failed and will be retried: {error}");
             blocked("change_failed", "", text)
         })
@@ -144,20 +144,29 @@ impl<'a> Reconciler<'a> {
         let learners = view
             .learners()
             .filter(|learner| !view.is_live_with_same_list(learner));
-        let unavailable_since = |id| (id, *self.unavailable.get(&id).unwrap_or(&Instant::now()));
-        self.unavailable = learners
+        let unavailable_since = |id| {
+            (
+                id,
+                *self
+                    .unavailable_learners
+                    .get(&id)
+                    .unwrap_or(&Instant::now()),
+            )
+        };
+        self.unavailable_learners = learners
             .map(|learner| unavailable_since(learner.id))
             .collect();
         let open_time = Duration::from_secs(self.member.reader.size() / OPEN_BYTES_PER_SECOND);
         let grace = LEARNER_GRACE / self.member.config.upkeep_speed + open_time;
-        let stalled = (self.unavailable.iter()).filter(|(_, since)| since.elapsed() >= grace);
-        stalled.map(|(id, _)| *id).collect()
+        let stalled_entries =
+            (self.unavailable_learners.iter()).filter(|(_, since)| since.elapsed() >= grace);
+        stalled_entries.map(|(id, _)| *id).collect()
     }
 
     async fn apply(&self, change: Change, view: &View<'_>, term: u64) -> Result<(), RequestError> {
         let member = self.member;
         if let Change::Promote(id) = change {
-            is_learner_ready(&member.node.current_progress().await, member.id(), id)?;
+            check_learner_ready(&member.node.current_progress().await, member.id(), id)?;
         }
         // The survey takes time, during which an operator may have changed the membership or the file.
         if member.reader.members() != view.members
@@ -178,11 +187,11 @@ impl<'a> Reconciler<'a> {
                 );
                 return Ok(member.move_leader(id).await?);
             }
-            Change::AddLearner(id, listed) => {
-                tracing::info!(name = listed.name, %id, "members file: adding a learner");
+            Change::AddLearner(id, listed_member) => {
+                tracing::info!(name = listed_member.name, %id, "members file: adding a learner");
                 let learner = Member {
                     id,
-                    peer_urls: listed.urls,
+                    peer_urls: listed_member.urls,
                     is_learner: true,
                     ..Member::default()
                 };
@@ -234,8 +243,8 @@ impl<'a> Reconciler<'a> {
         Ok(())
     }
 
-    fn report_state(&mut self, differs: bool, blocker: Option<Blocker>) {
-        let state = (differs || blocker.is_some(), blocker);
+    fn report_state(&mut self, differs_from_list: bool, blocker: Option<Blocker>) {
+        let state = (differs_from_list || blocker.is_some(), blocker);
         if state == self.last_reported {
             return;
         }

@@ -54,7 +54,7 @@ pub(super) async fn ensure_auth_enabled(member: &RunningMember, path: &Path) -> 
     }
     // The read waits until the steps of earlier leaders have been applied.
     member
-        .try_linearizable()
+        .try_wait_linearizable()
         .await
         .map_err(|error| format_error(error.into()))?;
     if is_done() {

@@ -39,8 +39,9 @@ pub(super) fn blocked<T>(reason: &'static str, member: &str, text: String) -> Re
 /// Whether the members are exactly the listed ones, and all of them vote.
 pub(super) fn is_in_sync(list: &MemberList, members: &[Member]) -> bool {
     let is_as_listed = |member: &Member| {
-        let listed = list.entry_for(member);
-        !member.is_learner && listed.is_some_and(|listed| listed.has_urls(&member.peer_urls))
+        let listed_member = list.entry_for(member);
+        !member.is_learner
+            && listed_member.is_some_and(|listed_member| listed_member.has_urls(&member.peer_urls))
     };
     members.len() == list.0.len() && members.iter().all(is_as_listed)
 }
@@ -48,7 +49,7 @@ pub(super) fn is_in_sync(list: &MemberList, members: &[Member]) -> bool {
 /// The cluster as one member sees it.
 pub(super) struct View<'a> {
     pub cluster: ClusterId,
-    pub local: MemberId,
+    pub local_id: MemberId,
     pub leader: Option<MemberId>,
     pub is_healthy: bool,
     pub list: &'a MemberList,
@@ -58,10 +59,13 @@ pub(super) struct View<'a> {
 }
 
 impl View<'_> {
-    /// Returns the leader's next change, or `None` if there is nothing to do. `stalled` holds the learners that have
-    /// been unavailable for a long time.
-    pub(super) fn next_change(&self, stalled: &[MemberId]) -> Result<Option<Change>, Blocker> {
-        let lost = |member: &&Member| self.has_lost_data(member);
+    /// Returns the leader's next change, or `None` if there is nothing to do. `stalled_learners` holds the learners
+    /// that have been unavailable for a long time.
+    pub(super) fn next_change(
+        &self,
+        stalled_learners: &[MemberId],
+    ) -> Result<Option<Change>, Blocker> {
+        let has_lost_data = |member: &&Member| self.has_lost_data(member);
         if is_in_sync(self.list, self.members)
             && !self.members.iter().any(|m| self.has_lost_data(m))
         {
@@ -76,28 +80,32 @@ impl View<'_> {
             return Ok(Some(change));
         }
         let add = |is_healing: bool| {
-            self.list.0.iter().find_map(|listed| {
-                let request = self.join_request(listed)?;
-                let is_vacant = !self.members.iter().any(|member| listed.shares_url(member));
+            self.list.0.iter().find_map(|listed_member| {
+                let request = self.join_request(listed_member)?;
+                let is_vacant = !self
+                    .members
+                    .iter()
+                    .any(|member| listed_member.shares_url(member));
                 (is_vacant && request.is_healing == is_healing)
-                    .then(|| Change::AddLearner(MemberId(request.id), listed.clone()))
+                    .then(|| Change::AddLearner(MemberId(request.id), listed_member.clone()))
             })
         };
         // Healing comes before scaling. A lost voter is removed only once its replacement can be added.
         let replace = |voter: &Member| Change::Remove(voter.id, "it has lost its data");
-        if let Some(change) = add(true).or_else(|| self.voters().find(lost).map(replace)) {
-            return self.with_learner_slot(change, stalled);
+        if let Some(change) = add(true).or_else(|| self.voters().find(has_lost_data).map(replace)) {
+            return self.with_learner_slot(change, stalled_learners);
         }
         // Of the voters that the list omits, those that are down go first, and the leader goes last.
-        let omitted = self.voters().filter(|voter| !self.is_listed(voter));
-        let omitted = omitted.min_by_key(|voter| (voter.id == self.local, self.is_live(voter)));
+        let omitted_voters = self.voters().filter(|voter| !self.is_listed(voter));
+        let omitted_voter =
+            omitted_voters.min_by_key(|voter| (voter.id == self.local_id, self.is_live(voter)));
         // When one member takes the place of another, the old one stays for as long as it is useful.
         let is_needed =
             |voter: &Member| self.is_running(voter) && self.voters().count() <= self.list.0.len();
-        let removal = omitted.filter(|voter| !is_needed(voter));
+        let removal = omitted_voter.filter(|voter| !is_needed(voter));
         match (removal.map(|voter| self.remove_omitted(voter)), add(false)) {
             (Some(Ok(change)), _) => Ok(Some(change)),
-            (_, Some(change)) => self.with_learner_slot(change, stalled),
+            (_, Some(change)) => self.with_learner_slot(change, stalled_learners),
             (Some(Err(blocker)), None) => Err(blocker),
             (None, None) => self.explain_wait(),
         }
@@ -111,13 +119,15 @@ impl View<'_> {
         }
         for member in self.members {
             let name = self.name(member);
-            let listed = self.list.entry_for(member);
-            if let Some(listed) = listed.filter(|listed| !listed.has_urls(&member.peer_urls)) {
-                let old = member.peer_urls.join(",");
-                let new = listed.urls.join(",");
+            let listed_member = self.list.entry_for(member);
+            if let Some(listed_member) =
+                listed_member.filter(|listed_member| !listed_member.has_urls(&member.peer_urls))
+            {
+                let old_urls = member.peer_urls.join(",");
+                let new_urls = listed_member.urls.join(",");
                 let text = format!(
-                    "{name} has the peer URL {old}, but the members file says {new}; correct the file, or run \
-                     `etcdctl member update {} --peer-urls={new}`",
+                    "{name} has the peer URL {old_urls}, but the members file says {new_urls}; correct the file, or run \
+                     `etcdctl member update {} --peer-urls={new_urls}`",
                     member.id
                 );
                 return blocked("url_changed", &name, text);
@@ -131,7 +141,9 @@ impl View<'_> {
                     return blocked("unsupported", &name, text);
                 }
                 Response::Report(_)
-                    if listed.is_some() && !member.is_learner && !self.has_same_list(member) =>
+                    if listed_member.is_some()
+                        && !member.is_learner
+                        && !self.has_same_list(member) =>
                 {
                     return different_list(&name);
                 }
@@ -143,9 +155,11 @@ impl View<'_> {
 
     /// Whether the leader could replace the local member immediately if it stopped.
     pub(super) fn can_replace_local(&self) -> bool {
-        let others = self.voters().filter(|voter| voter.id != self.local);
-        let other_learners = self.learners().filter(|learner| learner.id != self.local);
-        self.leader.is_some_and(|leader| leader != self.local)
+        let others = self.voters().filter(|voter| voter.id != self.local_id);
+        let other_learners = self
+            .learners()
+            .filter(|learner| learner.id != self.local_id);
+        self.leader.is_some_and(|leader| leader != self.local_id)
             && self.check_agreement().is_ok()
             && others
                 .filter(|voter| self.is_live_with_same_list(voter))
@@ -186,13 +200,13 @@ impl View<'_> {
     fn with_learner_slot(
         &self,
         change: Change,
-        stalled: &[MemberId],
+        stalled_learners: &[MemberId],
     ) -> Result<Option<Change>, Blocker> {
         if self.learners().count() < self.max_learners {
             Ok(Some(change))
         } else if let Some(learner) = self
             .learners()
-            .find(|learner| stalled.contains(&learner.id))
+            .find(|learner| stalled_learners.contains(&learner.id))
         {
             let reason = "it is unavailable, and another member needs the learner slot";
             Ok(Some(Change::Remove(learner.id, reason)))
@@ -206,11 +220,11 @@ impl View<'_> {
 
     fn remove_omitted(&self, voter: &Member) -> Result<Change, Blocker> {
         self.check_majority(Some(voter.id))?;
-        if voter.id != self.local {
+        if voter.id != self.local_id {
             return Ok(Change::Remove(voter.id, "the list omits it"));
         }
         // All other voters are listed by now, and the check above has shown that some of them are live.
-        let mut others = self.voters().filter(|other| other.id != self.local);
+        let mut others = self.voters().filter(|other| other.id != self.local_id);
         let successor = others.find(|other| self.is_live_with_same_list(other));
         Ok(Change::TransferLeadership(successor.unwrap_or(voter).id))
     }
@@ -220,25 +234,30 @@ impl View<'_> {
         let learner = self
             .learners()
             .find_map(|learner| self.list.entry_for(learner));
-        let is_absent =
-            |listed: &&ListedMember| !self.members.iter().any(|member| listed.matches(member));
-        // A member of another cluster comes first, because only an operator can resolve that.
-        let is_foreign = |listed: &&ListedMember| {
-            (self.survey.response_for(&listed.urls).cluster()).is_some_and(|id| id != self.cluster)
+        let is_absent = |listed_member: &&ListedMember| {
+            !self
+                .members
+                .iter()
+                .any(|member| listed_member.matches(member))
         };
-        let foreign = self.list.0.iter().find(is_foreign);
-        let Some(listed) = foreign
+        // A member of another cluster comes first, because only an operator can resolve that.
+        let is_foreign = |listed_member: &&ListedMember| {
+            (self.survey.response_for(&listed_member.urls).cluster())
+                .is_some_and(|id| id != self.cluster)
+        };
+        let foreign_member = self.list.0.iter().find(is_foreign);
+        let Some(listed_member) = foreign_member
             .or(learner)
             .or_else(|| self.list.0.iter().find(is_absent))
         else {
             return Ok(None);
         };
-        let name = &listed.name;
-        let urls = listed.urls.join(",");
-        let response = self.survey.response_for(&listed.urls);
+        let name = &listed_member.name;
+        let urls = listed_member.urls.join(",");
+        let response = self.survey.response_for(&listed_member.urls);
         let holder = self
             .voters()
-            .find(|voter| listed.shares_url(voter) && !listed.matches(voter));
+            .find(|voter| listed_member.shares_url(voter) && !listed_member.matches(voter));
         let (reason, text) = match (response, response.cluster(), holder) {
             (_, _, Some(holder)) => (
                 "url_changed",
@@ -286,7 +305,7 @@ impl View<'_> {
 
     pub(super) fn name(&self, member: &Member) -> String {
         match self.list.entry_for(member) {
-            Some(listed) => listed.name.clone(),
+            Some(listed_member) => listed_member.name.clone(),
             None if member.name.is_empty() => member.peer_urls.join(","),
             None => member.name.clone(),
         }
@@ -302,12 +321,12 @@ impl View<'_> {
     }
 
     fn is_running(&self, member: &Member) -> bool {
-        member.id == self.local || self.state(member).is_some()
+        member.id == self.local_id || self.state(member).is_some()
     }
 
     /// Whether the member is running, has no local fault, and follows the current leader.
     fn is_live(&self, member: &Member) -> bool {
-        if member.id == self.local {
+        if member.id == self.local_id {
             return self.is_healthy;
         }
         (self.state(member))
@@ -315,7 +334,7 @@ impl View<'_> {
     }
 
     fn has_same_list(&self, member: &Member) -> bool {
-        member.id == self.local
+        member.id == self.local_id
             || matches!(self.survey.response_for(&member.peer_urls),
                 Response::Report(report) if report.list == Some(self.list.digest()))
     }
@@ -325,21 +344,23 @@ impl View<'_> {
     }
 
     /// Returns the request of the process at a listed URL to join this cluster.
-    fn join_request(&self, listed: &ListedMember) -> Option<JoinRequest> {
-        let Response::Report(report) = self.survey.response_for(&listed.urls) else {
+    fn join_request(&self, listed_member: &ListedMember) -> Option<JoinRequest> {
+        let Response::Report(report) = self.survey.response_for(&listed_member.urls) else {
             return None;
         };
         let State::Joining(request) = report.state else {
             return None;
         };
-        let is_listed = report.name == listed.name && report.list == Some(self.list.digest());
+        let is_listed =
+            report.name == listed_member.name && report.list == Some(self.list.digest());
         (is_listed && request.cluster == self.cluster.0 && request.id != 0).then_some(request)
     }
 
     /// Whether the process at the member's listed URL reports that it does not have that member's data.
     fn has_lost_data(&self, member: &Member) -> bool {
-        let request = (self.list.entry_for(member)).and_then(|listed| self.join_request(listed));
-        member.id != self.local && request.is_some_and(|request| request.id != member.id.0)
+        let request = (self.list.entry_for(member))
+            .and_then(|listed_member| self.join_request(listed_member));
+        member.id != self.local_id && request.is_some_and(|request| request.id != member.id.0)
     }
 }
 

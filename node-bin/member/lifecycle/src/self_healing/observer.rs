@@ -37,7 +37,7 @@ impl<'a> Observer<'a> {
         if let Some(snapshot) = local.rescue_snapshot.clone().filter(|_| is_new) {
             tracing::warn!("{}", DurableLogError::Rescued(snapshot));
         }
-        let initial = if (is_new && local.rescue_snapshot.is_none())
+        let initial_cluster = if (is_new && local.rescue_snapshot.is_none())
             || matches!(local.cluster(config), Ok(None))
         {
             boot::resolve_initial_cluster(config).await?
@@ -45,10 +45,10 @@ impl<'a> Observer<'a> {
             // Avoid the discovery service, which may no longer exist.
             InitialCluster::parse(&config.initial_cluster).unwrap_or_default()
         };
-        let members = initial.members(&config.initial_cluster_token);
+        let members = initial_cluster.members(&config.initial_cluster_token);
         Ok(Observer {
             config,
-            configured_urls: initial.remote_urls(&config.name),
+            configured_urls: initial_cluster.remote_urls(&config.name),
             observation: Observation {
                 derived_cluster: InitialCluster::cluster_id(&members.unwrap_or_default()),
                 ..Observation::default()
@@ -123,9 +123,10 @@ impl<'a> Observer<'a> {
             .extend(sources.chain(requester_urls).cloned());
         observation.observed_urls.sort();
         observation.observed_urls.dedup();
-        let agrees = observation.agrees_to_bootstrap(self.config, local);
+        let agrees_to_bootstrap = observation.agrees_to_bootstrap(self.config, local);
         listener.offer_bootstrap(
-            (agrees && observation.has_listened).then_some(observation.derived_cluster),
+            (agrees_to_bootstrap && observation.has_listened)
+                .then_some(observation.derived_cluster),
         );
         if let [cluster] = own_clusters[..] {
             let (members, _) = lists.remove(&cluster).unwrap_or_default();
@@ -134,7 +135,7 @@ impl<'a> Observer<'a> {
                 .filter_matching_local(&observation.view.members)
                 .await?;
             observation.expected_ids = requests_from(cluster).map(|request| request.to).collect();
-        } else if agrees {
+        } else if agrees_to_bootstrap {
             observation.non_empty_urls = client
                 .non_empty_urls(&self.configured_urls, Some(observation.derived_cluster))
                 .await;

@@ -30,7 +30,7 @@ pub(super) enum HashComparison {
 
 /// Counts the members that have the same compaction revision as this one but a different hash.
 pub(super) fn count_initial_mismatches(
-    local: MemberId,
+    local_id: MemberId,
     local_hash: &KeyValueHash,
     peers: &[PeerHash],
 ) -> usize {
@@ -52,7 +52,7 @@ pub(super) fn count_initial_mismatches(
         };
         let remote = peer.response.as_ref().ok();
         tracing::warn!(
-            local_member_id = %local,
+            local_member_id = %local_id,
             local_member_revision = local_hash.revision,
             local_member_compact_revision = local_hash.compact_revision,
             local_member_hash = local_hash.hash,
@@ -78,21 +78,21 @@ pub enum Verification {
     Inconclusive,
 }
 
-/// `requested` is the revision that the peers were asked for, or 0 for their current one.
+/// `requested_revision` is the revision that the peers were asked for, or 0 for their current one.
 pub(super) fn verify(
-    local: MemberId,
+    local_id: MemberId,
     local_hash: &KeyValueHash,
-    requested: i64,
+    requested_revision: i64,
     mut peers: Vec<PeerHash>,
     is_voter: impl Fn(MemberId) -> bool,
 ) -> Verification {
     peers.retain(|peer| {
         peer.response.as_ref().is_ok_and(|hash| {
             hash.compact_revision == local_hash.compact_revision
-                && (requested > 0 || hash.header.revision == local_hash.revision)
+                && (requested_revision > 0 || hash.header.revision == local_hash.revision)
         })
     });
-    if count_initial_mismatches(local, local_hash, &peers) > 0 {
+    if count_initial_mismatches(local_id, local_hash, &peers) > 0 {
         Verification::Different
     } else if peers.iter().any(|peer| is_voter(peer.id)) {
         Verification::Equal
@@ -112,7 +112,7 @@ pub(super) fn find_inconsistent_member(
     current: i64,
     peers: &[PeerHash],
 ) -> Option<MemberId> {
-    let mut corrupt = None;
+    let mut corrupt_id = None;
     let same_range =
         (after.revision, after.compact_revision) == (before.revision, before.compact_revision);
     if same_range && after.hash != before.hash {
@@ -123,12 +123,12 @@ pub(super) fn find_inconsistent_member(
             hash_2 = after.hash,
             "found hash mismatch"
         );
-        corrupt = Some(leader);
+        corrupt_id = Some(leader);
     }
-    let mut checked = 0;
+    let mut peers_checked = 0;
     for peer in peers {
         let Ok(remote) = &peer.response else { continue };
-        checked += 1;
+        peers_checked += 1;
         let message = if remote.header.revision > current {
             "revision from follower must be less than or equal to leader's"
         } else if remote.compact_revision > after.compact_revision {
@@ -148,13 +148,13 @@ pub(super) fn find_inconsistent_member(
             follower_peer_id = %peer.id,
             "{message}"
         );
-        corrupt = corrupt.or(Some(peer.id));
+        corrupt_id = corrupt_id.or(Some(peer.id));
     }
     tracing::info!(
-        number_of_peers_checked = checked,
+        number_of_peers_checked = peers_checked,
         "finished peer corruption check"
     );
-    corrupt
+    corrupt_id
 }
 
 /// Compares the hashes of all members for one compaction.
@@ -164,11 +164,11 @@ pub(super) fn compare_compaction(
     peers: &[PeerHash],
 ) -> HashComparison {
     let mut members_by_hash = BTreeMap::from([(local_hash.hash, vec![leader])]);
-    let mut checked = 0;
+    let mut peers_checked = 0;
     for peer in peers {
         match &peer.response {
             Ok(remote) if remote.compact_revision == local_hash.compact_revision => {
-                checked += 1;
+                peers_checked += 1;
                 members_by_hash
                     .entry(remote.hash)
                     .or_default()
@@ -187,7 +187,7 @@ pub(super) fn compare_compaction(
         }
     }
     if members_by_hash.len() == 1 {
-        return all_agree(local_hash, checked, peers.len());
+        return all_agree(local_hash, peers_checked, peers.len());
     }
     let members = peers.len() + 1;
     let quorum = members / 2 + 1;
@@ -218,10 +218,10 @@ pub(super) fn compare_compaction(
     })
 }
 
-fn all_agree(local_hash: &KeyValueHash, checked: usize, peers: usize) -> HashComparison {
-    if checked == peers {
+fn all_agree(local_hash: &KeyValueHash, peers_checked: usize, peers: usize) -> HashComparison {
+    if peers_checked == peers {
         tracing::info!(
-            number_of_peers_checked = checked,
+            number_of_peers_checked = peers_checked,
             revision = local_hash.revision,
             compact_revision = local_hash.compact_revision,
             "successfully checked hash on whole cluster"
@@ -229,7 +229,7 @@ fn all_agree(local_hash: &KeyValueHash, checked: usize, peers: usize) -> HashCom
         return HashComparison::Equal;
     }
     tracing::warn!(
-        number_of_peers_checked = checked,
+        number_of_peers_checked = peers_checked,
         number_of_peers = peers,
         revision = local_hash.revision,
         compact_revision = local_hash.compact_revision,
@@ -280,13 +280,13 @@ mod tests {
 
     #[test]
     fn a_follower_with_an_impossible_state_is_corrupt() {
-        let later = KeyValueHash {
+        let later_hash = KeyValueHash {
             hash: 9,
             compact_revision: 6,
             revision: 12,
         };
         let find_corrupt = |response| {
-            find_inconsistent_member(LEADER, &LOCAL_HASH, &later, 12, &[peer(2, response)])
+            find_inconsistent_member(LEADER, &LOCAL_HASH, &later_hash, 12, &[peer(2, response)])
         };
         assert_eq!(find_corrupt(remote(11, 7, 5)), None);
         // The member has compacted meanwhile.
@@ -299,13 +299,13 @@ mod tests {
 
     #[test]
     fn a_leader_whose_hash_changes_is_corrupt() {
-        let changed = KeyValueHash {
+        let changed_hash = KeyValueHash {
             hash: 8,
             ..LOCAL_HASH
         };
         let peers = [peer(2, remote(10, 8, 5))];
         assert_eq!(
-            find_inconsistent_member(LEADER, &LOCAL_HASH, &changed, 10, &peers),
+            find_inconsistent_member(LEADER, &LOCAL_HASH, &changed_hash, 10, &peers),
             Some(LEADER)
         );
     }
@@ -359,7 +359,7 @@ mod tests {
         };
         let no_response = || Err(HashError::Other("timeout".into()));
         // The first response is from a voter, and the second from another learner.
-        for (requested, responses, expected) in [
+        for (requested_revision, responses, expected) in [
             (9, [hash(1, 5, 12), no_response()], Equal),
             (9, [no_response(), no_response()], Inconclusive),
             (9, [hash(1, 6, 9), no_response()], Inconclusive),
@@ -372,9 +372,13 @@ mod tests {
                 urls: Vec::new(),
                 response,
             });
-            let actual = verify(MemberId(1), &local_hash, requested, peers.collect(), |id| {
-                id.0 == 2
-            });
+            let actual = verify(
+                MemberId(1),
+                &local_hash,
+                requested_revision,
+                peers.collect(),
+                |id| id.0 == 2,
+            );
             assert_eq!(actual, expected, "{responses:?}");
         }
     }

@@ -36,10 +36,15 @@ pub(super) struct Ages {
 }
 
 impl Ages {
-    /// Restores the samples from an earlier run. `aged` holds each revision with its age at startup, oldest first.
-    pub(super) fn restored(aged: &[(Duration, i64)]) -> Ages {
-        let time_offset = aged.iter().map(|(age, _)| *age).max().unwrap_or_default();
-        let samples = aged
+    /// Restores the samples from an earlier run. `saved_samples` holds each revision with its age at startup, oldest
+    /// first.
+    pub(super) fn from_saved(saved_samples: &[(Duration, i64)]) -> Ages {
+        let time_offset = saved_samples
+            .iter()
+            .map(|(age, _)| *age)
+            .max()
+            .unwrap_or_default();
+        let samples = saved_samples
             .iter()
             .map(|(age, revision)| (time_offset - *age, *revision));
         Ages {
@@ -76,7 +81,7 @@ pub(super) struct AgesFile {
     /// The factor by which the clock of the space rules runs faster than real time. The file stores ages in real time.
     speed: u32,
     /// When the file is next written, or `None` if it is known not to exist.
-    due: Option<Duration>,
+    next_write_at: Option<Duration>,
     has_failed: bool,
 }
 
@@ -86,7 +91,7 @@ impl AgesFile {
             path,
             owner,
             speed,
-            due: Some(Duration::ZERO),
+            next_write_at: Some(Duration::ZERO),
             has_failed: false,
         }
     }
@@ -115,29 +120,29 @@ impl AgesFile {
         retention: Duration,
     ) {
         let is_due = match ages {
-            Some(_) => self.due.is_none_or(|due| now >= due),
-            None => self.due.is_some(),
+            Some(_) => self.next_write_at.is_none_or(|write_at| now >= write_at),
+            None => self.next_write_at.is_some(),
         };
         if !is_due {
             return;
         }
         let interval = (retention / SAMPLES).min(SAVE_INTERVAL_MAX.saturating_mul(self.speed));
-        self.due = ages.map(|_| now + interval);
+        self.next_write_at = ages.map(|_| now + interval);
         let path = self.path.clone();
         let bytes = ages.map(|ages| self.encode(now, ages));
-        let written = spawn_blocking(move || match bytes {
+        let write_task = spawn_blocking(move || match bytes {
             Some(bytes) => {
-                let unfinished = path.with_extension("ages.tmp");
-                fs::write(&unfinished, bytes)?;
-                fs::rename(unfinished, path)
+                let temp_path = path.with_extension("ages.tmp");
+                fs::write(&temp_path, bytes)?;
+                fs::rename(temp_path, path)
             }
             None => remove_if_exists(&path),
         });
-        let written = written.await.map_err(io::Error::other).flatten();
-        if let (Err(error), false) = (&written, self.has_failed) {
+        let result = write_task.await.map_err(io::Error::other).flatten();
+        if let (Err(error), false) = (&result, self.has_failed) {
             tracing::warn!(%error, "failed to save the revision timestamps that automatic compaction uses");
         }
-        self.has_failed = written.is_err();
+        self.has_failed = result.is_err();
     }
 
     fn encode(&self, now: Duration, ages: &Ages) -> Vec<u8> {
@@ -150,19 +155,19 @@ impl AgesFile {
         bytes
     }
 
-    fn decode(&self, bytes: &[u8], newest: i64) -> Ages {
-        let checked = bytes.split_last_chunk();
-        let Some((samples, _)) = checked.filter(|(samples, sum)| **sum == self.checksum(samples))
+    fn decode(&self, bytes: &[u8], newest_revision: i64) -> Ages {
+        let parts = bytes.split_last_chunk();
+        let Some((samples, _)) = parts.filter(|(samples, sum)| **sum == self.checksum(samples))
         else {
             return Ages::default();
         };
         let samples = samples.chunks_exact(SAMPLE_BYTES).filter_map(|sample| {
             let age = Duration::from_millis(u64::from_be_bytes(*sample.first_chunk()?));
             // The store may have lost its latest revisions, whose numbers can then be reused for new writes.
-            let revision = i64::from_be_bytes(*sample.last_chunk()?).min(newest);
+            let revision = i64::from_be_bytes(*sample.last_chunk()?).min(newest_revision);
             Some((age.saturating_mul(self.speed), revision))
         });
-        Ages::restored(&samples.collect::<Vec<_>>())
+        Ages::from_saved(&samples.collect::<Vec<_>>())
     }
 
     fn checksum(&self, samples: &[u8]) -> [u8; 4] {
@@ -194,10 +199,10 @@ mod tests {
 
     #[test]
     fn ages_survive_a_restart_and_revisions_are_capped_at_the_store_revision() {
-        let read = |newest| {
+        let read = |newest_revision| {
             Vec::from_iter(
                 ages_file([1, 2])
-                    .decode(&encoded_ages(), newest)
+                    .decode(&encoded_ages(), newest_revision)
                     .ages_at(SECOND),
             )
         };
@@ -214,10 +219,10 @@ mod tests {
             [2, 0, 0]
         );
         for offset in 0..encoded_ages().len() {
-            let mut changed = encoded_ages();
-            changed[offset] ^= 1;
+            let mut corrupted = encoded_ages();
+            corrupted[offset] ^= 1;
             assert_eq!(
-                count([1, 2], &changed) + count([1, 2], &encoded_ages()[..offset]),
+                count([1, 2], &corrupted) + count([1, 2], &encoded_ages()[..offset]),
                 0
             );
         }
@@ -236,7 +241,7 @@ mod tests {
                 for now in (0..seconds).map(|second| second * SECOND) {
                     revision += 1;
                     ages.record(now, revision, RETENTION);
-                    prop_assert!(ages.ages_at(now).all(|(age, old)| age <= (revision - old) as u32 * SECOND));
+                    prop_assert!(ages.ages_at(now).all(|(age, old_revision)| age <= (revision - old_revision) as u32 * SECOND));
                     prop_assert!(ages.ages_at(now).count() <= SAMPLES as usize + 2);
                 }
                 saved_files.push(ages_file.encode((seconds - 1) * SECOND, &ages));

@@ -32,15 +32,15 @@ impl PeerKinds {
             return;
         }
         self.queried_at = Some(now);
-        let mut others = member.reader.members();
-        others.retain(|other| other.id != member.id());
-        let queries: Vec<_> = others
+        let mut peers = member.reader.members();
+        peers.retain(|peer| peer.id != member.id());
+        let queries: Vec<_> = peers
             .iter()
-            .map(|other| query_is_etcd(member, other))
+            .map(|peer| query_is_etcd(member, peer))
             .collect();
-        let responses = others.iter().zip(join_all(queries).await);
-        let known = responses.filter_map(|(other, is_etcd)| {
-            Some((other.id, is_etcd.or(self.is_etcd.get(&other.id).copied())?))
+        let responses = peers.iter().zip(join_all(queries).await);
+        let known = responses.filter_map(|(peer, is_etcd)| {
+            Some((peer.id, is_etcd.or(self.is_etcd.get(&peer.id).copied())?))
         });
         self.is_etcd = known.collect();
     }
@@ -50,10 +50,10 @@ impl PeerKinds {
     }
 }
 
-/// Returns whether `other` runs etcd, or `None` if no response is conclusive.
-async fn query_is_etcd(member: &RunningMember, other: &Member) -> Option<bool> {
+/// Returns whether `peer` runs etcd, or `None` if no response is conclusive.
+async fn query_is_etcd(member: &RunningMember, peer: &Member) -> Option<bool> {
     let timeout = member.config.peer_dial_timeout();
-    for url in member.peers.by_preference(&other.peer_urls) {
+    for url in member.peers.by_preference(&peer.peer_urls) {
         if let Ok(response) = member
             .peers
             .get(&format!("{url}{NODE_BIN_PATH}"), timeout)

@@ -104,7 +104,7 @@ pub(super) struct Rules {
     /// The start times of the alarms in the last hour.
     alarms: VecDeque<Duration>,
     clearable_since: Option<Duration>,
-    near_since: Option<Duration>,
+    near_quota_since: Option<Duration>,
     usage_logged_at: Option<Duration>,
 }
 
@@ -121,32 +121,32 @@ impl Rules {
             alarm_since: None,
             alarms: VecDeque::new(),
             clearable_since: None,
-            near_since: None,
+            near_quota_since: None,
             usage_logged_at: None,
         }
     }
 
     /// Whether a file of this size may have raised the alarm.
     pub(super) fn is_full(&self, size: u64) -> bool {
-        self.reaches(size, CLEAR_PERCENT)
+        self.reaches_quota_percent(size, CLEAR_PERCENT)
     }
 
     /// Whether a file of this size could soon be full.
-    pub(super) fn is_near(&self, size: u64) -> bool {
-        self.reaches(size, NEAR_PERCENT)
+    pub(super) fn is_near_quota(&self, size: u64) -> bool {
+        self.reaches_quota_percent(size, NEAR_PERCENT)
     }
 
     /// Whether `in_use` bytes on this member could correspond to a nearly full database on an upstream etcd member.
     pub(super) fn may_fill_etcd_peer(&self, in_use: u64) -> bool {
-        self.reaches(in_use, NEAR_PERCENT_WITH_ETCD_PEERS)
+        self.reaches_quota_percent(in_use, NEAR_PERCENT_WITH_ETCD_PEERS)
     }
 
     fn needs_compaction(&self, usage: SpaceUsage) -> bool {
-        self.is_near(usage.in_use)
+        self.is_near_quota(usage.in_use)
             || (usage.has_etcd_peers && self.may_fill_etcd_peer(usage.in_use))
     }
 
-    fn reaches(&self, bytes: u64, percent: u64) -> bool {
+    fn reaches_quota_percent(&self, bytes: u64, percent: u64) -> bool {
         let quota = self.limits.quota.map(u128::from);
         quota.is_some_and(|quota| u128::from(bytes) * 100 >= quota * u128::from(percent))
     }
@@ -189,7 +189,7 @@ impl Rules {
             .saturating_sub(usage.in_use)
             .saturating_sub(self.free_before_defrag);
         // Reset the backoff after a large deletion, since the next defragmentation has new pages to reclaim.
-        if self.reaches(freed, DEFRAG_GAIN_PERCENT) {
+        if self.reaches_quota_percent(freed, DEFRAG_GAIN_PERCENT) {
             self.last_defrag = self.last_defrag.map(|(time, _)| (time, 0));
         }
         self.alarms.retain(|time| now - *time < HOUR);
@@ -208,7 +208,10 @@ impl Rules {
             self.clearable_since,
             usage.has_alarm && !self.is_full(usage.size),
         );
-        self.near_since = since(self.near_since, self.reaches(usage.in_use, NEAR_PERCENT));
+        self.near_quota_since = since(
+            self.near_quota_since,
+            self.reaches_quota_percent(usage.in_use, NEAR_PERCENT),
+        );
         if !self.needs_compaction(usage) {
             self.compactions.0 = 0;
         }
@@ -222,7 +225,7 @@ impl Rules {
 
     fn compact(&mut self, now: Duration, usage: SpaceUsage) -> Option<Step> {
         let (age, oldest) = self.ages.ages_at(now).next()?;
-        let (count, last) = self.compactions;
+        let (count, last_compacted_at) = self.compactions;
         let oldest = oldest.min(
             usage
                 .revision
@@ -230,8 +233,8 @@ impl Rules {
         );
         let retention = self.limits.retention;
         let compacted = usage.compacted.max(1);
-        let is_backing_off =
-            count > PARTIAL_COMPACTIONS && now - last < retention / COMPACTIONS_PER_RETENTION;
+        let is_backing_off = count > PARTIAL_COMPACTIONS
+            && now - last_compacted_at < retention / COMPACTIONS_PER_RETENTION;
         let is_due = self.needs_compaction(usage) && usage.may_compact && !usage.is_compacting;
         if !is_due || is_backing_off || age < retention || oldest <= compacted {
             return None;
@@ -266,7 +269,8 @@ impl Rules {
         let clears_alarm =
             usage.has_alarm && self.is_full(usage.size) && !self.is_full(usage.in_use);
         if clears_alarm
-            || (self.reaches(usage.size, NEAR_PERCENT) && self.reaches(free, DEFRAG_GAIN_PERCENT))
+            || (self.reaches_quota_percent(usage.size, NEAR_PERCENT)
+                && self.reaches_quota_percent(free, DEFRAG_GAIN_PERCENT))
         {
             return Some(Step::Defrag("near-quota"));
         }
@@ -276,7 +280,7 @@ impl Rules {
 
     fn log_usage(&mut self, now: Duration, usage: SpaceUsage) -> Option<Step> {
         // Log only once usage has stayed near the quota for long enough that a compaction would have reduced it.
-        let is_stuck = now - self.near_since? >= SETTLE_TIME && !usage.is_compacting;
+        let is_stuck = now - self.near_quota_since? >= SETTLE_TIME && !usage.is_compacting;
         if !is_stuck
             || self
                 .usage_logged_at

@@ -19,7 +19,7 @@ use transport_http::net::PeerUrl;
 use super::{MEMBER_LIST_REQUEST, Observer, REASON_CHARS_MAX, RESPONSE_TIMEOUT, reason};
 
 pub(super) struct Target {
-    pub listed: pb::Member,
+    pub member: pb::Member,
     /// The specified endpoints at which the member responded, such as a forwarded port.
     pub specified: Vec<Route>,
     /// The member's other URLs, which are tried only if the specified endpoints fail.
@@ -95,12 +95,17 @@ impl<'a> Observer<'a> {
             (term, list.members.len())
         };
         // Ignore the member list of a gRPC proxy. A proxy lists itself as the member, without a peer URL.
-        let is_real = |list: &&MemberListResponse| {
+        let is_from_member = |list: &&MemberListResponse| {
             list.members
                 .iter()
                 .any(|member| !member.peer_urls.is_empty())
         };
-        let Some(list) = responses.iter().flatten().filter(is_real).max_by_key(rank) else {
+        let Some(list) = responses
+            .iter()
+            .flatten()
+            .filter(is_from_member)
+            .max_by_key(rank)
+        else {
             if responses.iter().any(Result::is_ok) {
                 let message = "the endpoint is a gRPC proxy, which hides the members; pass a member in `--endpoints`";
                 return Err(ToolError::Other(message.into()));
@@ -127,12 +132,12 @@ impl<'a> Observer<'a> {
                 is_trusted,
             })
         };
-        for listed in list.members.iter().cloned() {
+        for member in list.members.iter().cloned() {
             let mut advertised_routes: Vec<_> =
-                listed.client_urls.iter().filter_map(route).collect();
+                member.client_urls.iter().filter_map(route).collect();
             advertised_routes.sort_by_key(|route| !route.is_trusted);
             observer.targets.push(Target {
-                listed,
+                member,
                 specified: Vec::new(),
                 advertised: advertised_routes,
                 metrics: None,
@@ -141,7 +146,7 @@ impl<'a> Observer<'a> {
         let cluster_id = list.header.unwrap_or_default().cluster_id;
         for (route, response) in specified.into_iter().zip(&responses) {
             let response = match response {
-                Ok(response) if !is_real(&response) => {
+                Ok(response) if !is_from_member(&response) => {
                     observer
                         .unused_url_reasons
                         .push(format!("{} in `--endpoints` is a gRPC proxy", route.url));
@@ -165,7 +170,7 @@ impl<'a> Observer<'a> {
             };
             let header = response.header.unwrap_or_default();
             let is_responder = |target: &&mut Target| {
-                header.cluster_id == cluster_id && target.listed.id == header.member_id
+                header.cluster_id == cluster_id && target.member.id == header.member_id
             };
             match observer.targets.iter_mut().find(is_responder) {
                 Some(target) => {
@@ -238,10 +243,10 @@ impl<'a> Observer<'a> {
             if self
                 .targets
                 .iter()
-                .all(|target| Some(target.listed.id) != id)
+                .all(|target| Some(target.member.id) != id)
             {
                 self.targets.push(Target {
-                    listed: pb::Member {
+                    member: pb::Member {
                         id: id.unwrap_or_default(),
                         name: route.url.authority().into(),
                         ..pb::Member::default()

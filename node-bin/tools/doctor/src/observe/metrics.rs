@@ -36,7 +36,7 @@ impl Observer<'_> {
             let id = scrape.map(|scrape| scrape.reading.id.unwrap_or_default());
             let mut targets = self.targets.iter_mut();
             let target = id.and_then(|id| {
-                let target = targets.find(|target| format!("{:x}", target.listed.id) == id);
+                let target = targets.find(|target| format!("{:x}", target.member.id) == id);
                 target.ok_or_else(|| {
                     format!("it belongs to member {id}, which is not in this cluster")
                 })
@@ -80,11 +80,12 @@ impl Observer<'_> {
         let date =
             date.and_then(|date| DateTimeParser::new().parse_timestamp(date.as_bytes()).ok());
         // The `Date` header has a resolution of one second, and was generated at some point during the request.
-        let ahead = |date: f64| (date - received_at).max(0.0) + (date + 1.0 - sent_at).min(0.0);
+        let clock_offset =
+            |date: f64| (date - received_at).max(0.0) + (date + 1.0 - sent_at).min(0.0);
         Ok(Scrape {
             reading,
             extras: ExtraMetrics::from_metrics(&text),
-            clock_ahead: date.map(|date| ahead(date.as_second() as f64)),
+            clock_ahead: date.map(|date| clock_offset(date.as_second() as f64)),
         })
     }
 }

@@ -27,15 +27,15 @@ pub struct RosterMember {
 }
 
 impl Roster {
-    /// Asks the endpoints for the member list.
+    /// Requests the member list from the endpoints.
     pub async fn find(connection: &Connection) -> Result<Roster, ToolError> {
         let observer = Observer::find_members(connection, Vec::new()).await?;
         let members = observer.targets.into_iter().map(|target| {
             let routes = target.specified.into_iter().chain(target.advertised);
             RosterMember {
-                id: target.listed.id,
-                name: match &*target.listed.name {
-                    "" => format!("{:x}", target.listed.id),
+                id: target.member.id,
+                name: match &*target.member.name {
+                    "" => format!("{:x}", target.member.id),
                     name => printable(name, NAME_CHARS_MAX),
                 },
                 clients: routes

@@ -14,7 +14,7 @@ use super::{
     discovery::{Target, is_local},
 };
 
-fn lifetime(not_before: u64, not_after: u64) -> Validity {
+fn to_validity(not_before: u64, not_after: u64) -> Validity {
     let not_before = not_before as f64;
     let not_after = not_after as f64;
     Validity {
@@ -35,7 +35,7 @@ impl Observer<'_> {
             };
             (
                 option.into(),
-                lifetime(validity.not_before, validity.not_after),
+                to_validity(validity.not_before, validity.not_after),
             )
         });
         by_option.collect()
@@ -54,7 +54,7 @@ impl Observer<'_> {
     ) -> (BTreeMap<String, Validity>, bool) {
         let first = target.specified.iter().chain(&target.advertised).next();
         let client_url = client_url.or(first.map(|route| &route.url));
-        let peer_urls = target.listed.peer_urls.iter();
+        let peer_urls = target.member.peer_urls.iter();
         let mut peer_urls = peer_urls.filter_map(|url| PeerUrl::parse(url).ok());
         let peer_url = peer_urls
             .find(PeerUrl::is_https)
@@ -84,7 +84,7 @@ impl Observer<'_> {
         let certificates = certificates.filter_map(|(flag, validity)| {
             Some((
                 flag.into(),
-                lifetime(validity?.not_before, validity?.not_after),
+                to_validity(validity?.not_before, validity?.not_after),
             ))
         });
         (certificates.collect(), is_complete)
@@ -98,7 +98,7 @@ impl Observer<'_> {
         working_url: &PeerUrl,
     ) -> Option<bool> {
         let is_wildcard = |url: &PeerUrl| matches!(url.host(), "0.0.0.0" | "::");
-        let urls = target.listed.client_urls.iter();
+        let urls = target.member.client_urls.iter();
         let urls = urls.filter_map(|url| self.connection.url(url).ok());
         let exposed = urls.filter(|url| !is_local(url) || is_wildcard(url));
         // Prefer a plain HTTP URL, which is at least as open to anonymous clients as an HTTPS URL.

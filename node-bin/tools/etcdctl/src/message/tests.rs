@@ -98,7 +98,7 @@ fn response_json_matches_the_go_client_types() {
 }
 
 #[test]
-fn members_can_have_ids_in_hexadecimal() {
+fn member_list_json_has_hexadecimal_ids_with_the_hex_flag() {
     let response = MemberListResponse {
         header: Some(HEADER),
         members: vec![Member {

@@ -29,8 +29,8 @@ impl Label {
     fn covers(&self, other: &Label) -> bool {
         match (&self.prefix, &other.prefix) {
             (None, _) => self.client == other.client,
-            (Some(own_prefix), Some(prefix)) => {
-                own_prefix == prefix || **own_prefix == *first_level(prefix, 0)
+            (Some(self_prefix), Some(prefix)) => {
+                self_prefix == prefix || **self_prefix == *first_level(prefix, 0)
             }
             (Some(_), None) => false,
         }
@@ -127,19 +127,19 @@ fn choose_rows(
     let mut small = listed.split_off(large_count);
     let mut claims: Vec<Row> = Vec::new();
     for (label, evicted_counts) in &evicted {
-        let wanted = *evicted_counts - covered_counts(label, &claims);
+        let uncovered_counts = *evicted_counts - covered_counts(label, &claims);
         let unclaimed = evicted_total - sum(&claims);
         // Subtraction saturates, so this is the minimum of each field.
-        let claimed = wanted - (wanted - unclaimed);
-        let rest = claimed.weight + covered_counts(label, &unlisted).weight;
-        if rest <= threshold / 2 {
+        let claimed = uncovered_counts - (uncovered_counts - unclaimed);
+        let remaining_weight = claimed.weight + covered_counts(label, &unlisted).weight;
+        if remaining_weight <= threshold / 2 {
             continue;
         }
         let mut parts: Vec<Row> = unlisted
             .extract_if(.., |row| label.covers(&row.0))
             .collect();
         // Small rows that show only a minority of this load would just lower its rank.
-        if rest >= covered_counts(label, &small).weight {
+        if remaining_weight >= covered_counts(label, &small).weight {
             parts.extend(small.extract_if(.., |row| label.covers(&row.0)));
         }
         let mut counts = sum(&parts);
@@ -304,7 +304,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rows_add_up_and_name_everything_with_two_percent(
+        fn rows_sum_to_the_total_and_name_every_source_above_two_percent(
             members in vec(vec(((0..60_u8, 0..60_u8), 1..10_000_u64), 1..200), 1..4),
             divisor in prop_oneof![Just(65), Just(500), Just(u64::MAX)],
             limit in 0..25_usize,

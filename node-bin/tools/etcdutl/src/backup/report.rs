@@ -104,7 +104,7 @@ pub(super) fn verification(
                     })
             };
             let uncompared = intact.uncompared.iter().filter(|base| !is_matched(base));
-            // A history's first base has no entries before it, so only the later ones are worth a remark.
+            // A history's first base snapshot has no entries before it, so only the later ones are reported.
             for base in intact
                 .uncompared
                 .iter()
@@ -134,13 +134,13 @@ pub(super) fn verification(
             json!({"history": history, "status": "failed", "error": error.to_string()}),
         ),
     };
-    let compared = Report::concat(
+    let comparisons_report = Report::concat(
         comparisons
             .iter()
             .map(|comparison| comparison_report(id, comparison)),
     );
-    text += &compared.text;
-    json["comparisons"] = compared.json;
+    text += &comparisons_report.text;
+    json["comparisons"] = comparisons_report.json;
     Report { text, json }
 }
 

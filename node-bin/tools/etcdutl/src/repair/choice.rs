@@ -20,8 +20,9 @@ pub(super) struct Candidate<'e> {
     pub base: &'e Base,
     pub store: Rebuilt,
     /// Number of applied entries that no Raft `HardState` record marks as committed.
-    pub unmarked: usize,
-    /// Whether this member was the only voter, in which case the unmarked entries also count as committed.
+    pub uncommitted_count: usize,
+    /// Whether this member was the only voter, in which case entries that are not marked as committed also count as
+    /// committed.
     pub is_sole_voter: bool,
     /// The other base that this state was cross-checked against, and the result.
     pub cross_check: Option<(&'e Base, Comparison)>,
@@ -54,13 +55,13 @@ pub(super) struct CandidateSelector<'e> {
     pub evidence: &'e Evidence,
     pub salvage: bool,
     pub uncommitted: bool,
-    pub scratch: Option<&'e Path>,
+    pub scratch_path: Option<&'e Path>,
 }
 
 impl<'e> CandidateSelector<'e> {
     /// Returns the best database state, or `None` if no state has any content. This is normally the most recent intact
     /// state. An unverified state is chosen instead if it has more revisions, because it may well be correct. With
-    /// `salvage`, a damaged state is also chosen if it is newer.
+    /// `salvage`, a corrupt state is also chosen if it is newer.
     pub(super) fn best(&self) -> Result<Option<Candidate<'e>>, OpenError> {
         let mut ranked: Vec<(u64, &Base)> = (self.evidence.bases.iter())
             .map(|base| (self.evidence.last_replayable_index(base), base))
@@ -96,7 +97,8 @@ impl<'e> CandidateSelector<'e> {
                 None => first,
             });
         }
-        // `best_index` returns 0 for a base whose position in the WAL is unknown, but such a base may still be the newest.
+        // `last_replayable_index` returns 0 for a base whose position in the WAL is unknown, but such a base may still
+        // be the newest.
         let best_index = best
             .as_ref()
             .map(|best| self.evidence.last_replayable_index(best.base));
@@ -142,10 +144,11 @@ impl<'e> CandidateSelector<'e> {
             .take_while(|entry| entry.index < end);
         let entries: Vec<Entry> = entries.cloned().collect();
         let bytes = |entries: &[Entry]| entries.iter().map(|e| e.data.len() as u64).sum::<u64>();
-        let copy_bytes = base.survey.as_ref().map_or(0, |s| s.bytes_to_copy());
+        let copy_bytes = base.inspection.as_ref().map_or(0, |s| s.bytes_to_copy());
         let name = format!("rebuilding the database from {}", base.name);
         let mut store = progress::step(&name, copy_bytes + bytes(&entries), |on_progress| {
-            let mut store = Rebuilt::open(base.survey.as_ref(), self.scratch, on_progress)?;
+            let mut store =
+                Rebuilt::open(base.inspection.as_ref(), self.scratch_path, on_progress)?;
             for batch in entries.chunks(APPLY_BATCH_ENTRIES) {
                 store.apply(batch)?;
                 on_progress(bytes(batch));
@@ -154,7 +157,7 @@ impl<'e> CandidateSelector<'e> {
         })?;
         let is_sole_voter = is_only_voter(self.evidence, &store);
         let (index, term) = store.applied();
-        let applies_unmarked =
+        let applies_uncommitted =
             base.detached_reason.is_none() && (is_sole_voter || self.uncommitted);
         let later_entries = self
             .evidence
@@ -162,19 +165,20 @@ impl<'e> CandidateSelector<'e> {
             .uncommitted
             .iter()
             .filter(|entry| entry.index > index);
-        let next = later_entries.zip(1..).take_while(|(entry, count)| {
+        let contiguous_entries = later_entries.zip(1..).take_while(|(entry, count)| {
             let is_next = entry.index - index == *count && entry.term >= term && entry.index < end;
             // After a membership change, the member may no longer have been the only voter.
-            applies_unmarked
+            applies_uncommitted
                 && is_next
                 && (self.uncommitted || entry.kind() == Some(EntryType::Normal))
         });
-        let unmarked: Vec<Entry> = next.map(|(entry, _)| entry.clone()).collect();
-        store.apply(&unmarked)?;
+        let uncommitted_entries: Vec<Entry> =
+            contiguous_entries.map(|(entry, _)| entry.clone()).collect();
+        store.apply(&uncommitted_entries)?;
         Ok(Candidate {
             base,
             store,
-            unmarked: unmarked.len(),
+            uncommitted_count: uncommitted_entries.len(),
             is_sole_voter,
             cross_check: None,
             failures: Vec::new(),
@@ -191,9 +195,9 @@ fn choose_between<'e>(
     let comparison = progress::step("comparing the rebuilt databases", 0, |_| {
         compare_states(&first, &reference)
     })?;
-    let is_refuted = matches!(comparison, Some(Comparison::Differs(_)))
+    let prefers_reference = matches!(comparison, Some(Comparison::Differs(_)))
         && first.revision() <= reference.revision();
-    let (chosen, other) = if is_refuted {
+    let (chosen, other) = if prefers_reference {
         (reference, first)
     } else {
         (first, reference)

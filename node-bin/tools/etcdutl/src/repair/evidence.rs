@@ -32,7 +32,7 @@ pub(super) struct Evidence {
     pub bases: Vec<Base>,
     /// The readable `.snap` files, oldest first.
     snapshots: Vec<Snapshot>,
-    /// Damage that affects a whole file. The WAL and each base list their own flaws.
+    /// Corruption that affects an entire file. The WAL and each base list their own defects.
     pub findings: Vec<(PathBuf, String)>,
 }
 
@@ -40,11 +40,11 @@ pub(super) struct Evidence {
 pub(super) struct Base {
     /// Where the state came from, for the report.
     pub name: String,
-    /// Whether flaws in this state are expected and not a sign of damage. For example, etcd's commits overwrite the
-    /// older state in a healthy database file.
+    /// Whether defects in this state are expected and not a sign of corruption. For example, etcd's commits overwrite
+    /// the older state in a healthy database file.
     pub is_superseded: bool,
     /// The result of scanning the database, or `None` for the empty state before the first entry.
-    pub survey: Option<Inspection>,
+    pub inspection: Option<Inspection>,
     /// If set, the reason why the WAL must not be replayed onto this state.
     pub detached_reason: Option<String>,
     /// If set, the reason why this state is unverified even though its pages are intact.
@@ -55,7 +55,9 @@ pub(super) struct Base {
 
 impl Base {
     pub(super) fn stored(&self) -> Option<&Stored> {
-        self.survey.as_ref().map(|survey| &survey.stored)
+        self.inspection
+            .as_ref()
+            .map(|inspection| &inspection.stored)
     }
 
     /// Returns the index of the last applied entry, or 0 if it is unknown.
@@ -64,7 +66,9 @@ impl Base {
     }
 
     pub(super) fn revision(&self) -> i64 {
-        self.survey.as_ref().map_or(1, |survey| survey.revision)
+        self.inspection
+            .as_ref()
+            .map_or(1, |inspection| inspection.revision)
     }
 
     /// Whether the state has keys, or might have some on pages that salvaging can recover.
@@ -77,16 +81,16 @@ impl Base {
     }
 
     pub(super) fn has_intact_pages(&self) -> bool {
-        self.survey.as_ref().is_none_or(|s| s.flaws.is_empty())
+        self.inspection.as_ref().is_none_or(|s| s.flaws.is_empty())
     }
 }
 
 impl Evidence {
     pub(super) fn gather(data_dir: &Path, wal_dir: Option<PathBuf>) -> Result<Self, RepairError> {
-        let member = data_dir.join("member");
+        let member_dir = data_dir.join("member");
         let has_dedicated_wal_dir = wal_dir.is_some();
-        let snap_dir = member.join("snap");
-        let wal_dir = wal_dir.unwrap_or(member.join("wal"));
+        let snap_dir = member_dir.join("snap");
+        let wal_dir = wal_dir.unwrap_or(member_dir.join("wal"));
         let mut evidence = Evidence {
             log: SalvagedLog::default(),
             bases: Vec::new(),
@@ -141,25 +145,28 @@ impl Evidence {
             return Err(RepairError::ForeignWal(wal_dir));
         }
         // An empty `db.started` file means that a restored database is running with the WAL that belongs to it.
-        let started = fs::metadata(snap_dir.join("db.started"));
-        let is_own_log = started.map_or(!has_dedicated_wal_dir, |file| file.len() == 0);
+        let started_marker = fs::metadata(snap_dir.join("db.started"));
+        let wal_belongs_to_db =
+            started_marker.map_or(!has_dedicated_wal_dir, |file| file.len() == 0);
         let mut bases = std::mem::take(&mut evidence.bases);
         for base in &mut bases {
-            let Some(survey) = &base.survey else { continue };
-            base.detached_reason = evidence.wal_mismatch(survey, is_own_log);
+            let Some(inspection) = &base.inspection else {
+                continue;
+            };
+            base.detached_reason = evidence.wal_mismatch(inspection, wal_belongs_to_db);
             if !base.has_intact_pages() || (base.index() == 0 && !base.may_have_keys()) {
                 continue;
             }
             let name = format!("verifying {} against the WAL", base.name);
             let result = match base.detached_reason {
                 Some(_) => Err(verify::VerifyError::Detached),
-                None => progress::step(&name, 0, |_| verify::check(&evidence.log, survey)),
+                None => progress::step(&name, 0, |_| verify::check(&evidence.log, inspection)),
             };
             (base.checked_from, base.verify_error) =
                 result.map_or_else(|error| (None, Some(error)), |first| (first, None));
         }
         // An old database that was received as a snapshot may be unverifiable only because its entries have been purged
-        // from the WAL. Do not report that as damage.
+        // from the WAL. Do not report that as corruption.
         let intact_bases = bases.iter().filter(|base| base.is_intact());
         let newest = intact_bases.map(Base::index).max();
         for base in &mut bases[db_state_count..] {
@@ -171,7 +178,7 @@ impl Evidence {
             evidence.bases.push(Base {
                 name: "an empty database".into(),
                 is_superseded: false,
-                survey: None,
+                inspection: None,
                 detached_reason: None,
                 verify_error: None,
                 checked_from: None,
@@ -186,8 +193,9 @@ impl Evidence {
 
     /// Adds the states found in a database file. Returns whether the file exists.
     fn add_database(&mut self, file: &Path) -> Result<bool, RepairError> {
-        let remains = match DatabaseFile::open_read_only(file).and_then(SalvageFile::with_disk) {
-            Ok(remains) => remains,
+        let salvage_file = match DatabaseFile::open_read_only(file).and_then(SalvageFile::with_disk)
+        {
+            Ok(salvage_file) => salvage_file,
             Err(BoltError::Locked) => return Err(RepairError::Running(file.into())),
             Err(BoltError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {
                 self.add_finding(file, "the file is missing");
@@ -202,26 +210,28 @@ impl Evidence {
                 return Ok(true);
             }
         };
-        match remains.bucket_list_roots().len() {
+        match salvage_file.bucket_list_roots().len() {
             0 => self.add_finding(file, "both meta pages are invalid"),
             1 => self.add_finding(file, "one of the two meta pages is invalid"),
             _ => {}
         }
-        let read = |on_progress: &mut dyn FnMut(u64)| inspect(&remains, on_progress);
+        let read = |on_progress: &mut dyn FnMut(u64)| inspect(&salvage_file, on_progress);
         let name = file.display();
-        let surveys = progress::step(&format!("reading {name}"), 2 * file_size(file), read);
-        let is_newest_intact = surveys
+        let inspections = progress::step(&format!("reading {name}"), 2 * file_size(file), read);
+        let is_newest_intact = inspections
             .first()
             .is_some_and(|newest| newest.flaws.is_empty());
-        for (position, survey) in surveys.into_iter().enumerate() {
+        for (position, inspection) in inspections.into_iter().enumerate() {
             self.bases.push(Base {
                 name: match position {
                     0 => name.to_string(),
-                    _ if survey.is_unreferenced() => format!("{name} (commit found by scanning)"),
+                    _ if inspection.is_unreferenced() => {
+                        format!("{name} (commit found by scanning)")
+                    }
                     _ => format!("{name} (previous commit)"),
                 },
                 is_superseded: position > 0 && is_newest_intact,
-                survey: Some(survey),
+                inspection: Some(inspection),
                 detached_reason: None,
                 verify_error: None,
                 checked_from: None,
@@ -266,13 +276,14 @@ impl Evidence {
     /// member that was restored from a backup: its WAL starts at index 1, but the restored data exists only in the
     /// database. Such a member is recognized by a snapshot in term 1.
     fn starts_empty(&self) -> bool {
-        let recorded = self.log.snapshots.iter().map(|s| (s.index, s.term));
-        let saved = self.snapshots.iter().flat_map(|s| &s.metadata);
-        let mut snapshots = recorded.chain(saved.map(|s| (s.index, s.term)));
-        // If the first WAL segment is damaged, the record of a snapshot in term 1 may have been lost.
+        let wal_snapshots = self.log.snapshots.iter().map(|s| (s.index, s.term));
+        let snapshot_metadata = self.snapshots.iter().flat_map(|s| &s.metadata);
+        let mut snapshots = wal_snapshots.chain(snapshot_metadata.map(|s| (s.index, s.term)));
+        // If the first WAL segment is corrupt, the record of a snapshot in term 1 may have been lost.
         let is_first = |file: &Path| file.ends_with(format!("{0:016x}-{0:016x}.wal", 0));
-        let has_hole =
-            |(file, flaw): &(PathBuf, Defect)| is_first(file) && !matches!(flaw, Defect::End(_));
+        let has_hole = |(file, defect): &(PathBuf, Defect)| {
+            is_first(file) && !matches!(defect, Defect::End(_))
+        };
         self.log.committed.contains_key(&1)
             && !snapshots.any(|(index, term)| index > 0 && term == 1)
             && !self.log.flaws.iter().any(has_hole)
@@ -285,12 +296,13 @@ impl Evidence {
 
     /// Checks whether the WAL belongs to this database, using the same rules as server startup. Returns the reason if
     /// it does not.
-    fn wal_mismatch(&self, survey: &Inspection, is_own_log: bool) -> Option<String> {
-        let stored = &survey.stored;
+    fn wal_mismatch(&self, inspection: &Inspection, wal_belongs_to_db: bool) -> Option<String> {
+        let stored = &inspection.stored;
         let log = &self.log;
         let (index, term) = stored.applied();
         if index == 0 {
-            let has_data = survey.revision > 1 || !survey.flaws.is_empty() || !self.starts_empty();
+            let has_data =
+                inspection.revision > 1 || !inspection.flaws.is_empty() || !self.starts_empty();
             return has_data.then(|| "the database's applied index is unknown".into());
         }
         let wal_term = log.committed.get(&index).map(|entry| entry.term);
@@ -303,7 +315,7 @@ impl Evidence {
                 "entry {index} has term {term} in the database, but term {wal_term} in the WAL"
             ));
         }
-        if stored.is_restored() && !(is_own_log && is_restored_log) {
+        if stored.is_restored() && !(wal_belongs_to_db && is_restored_log) {
             return Some(
                 "the database was restored from a backup, and the WAL may predate the restore"
                     .into(),
@@ -322,9 +334,9 @@ impl Evidence {
         let changes = self
             .entries()
             .filter(|entry| entry.kind() == Some(EntryType::ConfChange));
-        let changed = changes.filter_map(|entry| decode_conf_change(entry.data.clone()).ok());
+        let conf_changes = changes.filter_map(|entry| decode_conf_change(entry.data.clone()).ok());
         let mut wal_member_ids = (states.flat_map(|state| state.voters.iter().copied()))
-            .chain(changed.map(|change| change.node_id))
+            .chain(conf_changes.map(|change| change.node_id))
             .map(MemberId)
             .chain([owner.node_id]);
         let members = stored.membership();
@@ -340,10 +352,10 @@ impl Evidence {
         let index = base.index();
         let is_attached = base.detached_reason.is_none();
         let later_entries = self.log.committed.range(index.saturating_add(1)..).zip(1..);
-        let next = later_entries.take_while(move |((entry_index, _), count)| {
+        let contiguous_entries = later_entries.take_while(move |((entry_index, _), count)| {
             is_attached && **entry_index - index == *count
         });
-        next.map(|((_, entry), _)| entry)
+        contiguous_entries.map(|((_, entry), _)| entry)
     }
 
     /// Returns the index of the last committed entry that can be replayed onto a base.
@@ -354,22 +366,28 @@ impl Evidence {
     /// Returns the highest index that any file shows as committed.
     pub(super) fn commit_index(&self) -> u64 {
         // The index of an unverified state may be wrong.
-        let trusted = self.bases.iter().filter(|base| base.verify_error.is_none());
-        let stored = trusted.map(Base::index);
-        let saved = self.snapshots.iter().map(Snapshot::index);
-        stored.chain(saved).fold(self.log.commit, u64::max)
+        let verified_bases = self.bases.iter().filter(|base| base.verify_error.is_none());
+        let base_indexes = verified_bases.map(Base::index);
+        let snapshot_indexes = self.snapshots.iter().map(Snapshot::index);
+        base_indexes
+            .chain(snapshot_indexes)
+            .fold(self.log.commit, u64::max)
     }
 
     /// Returns the membership from the newest file that lists any members.
     pub(super) fn membership(&self) -> Membership {
         let stored = self.bases.iter().flat_map(Base::stored);
         let stored = stored.map(|stored| (stored.applied().0, stored.membership().clone()));
-        let saved = self.snapshots.iter();
-        let saved = saved.filter_map(|s| Some((s.index(), v2store::parse(&s.data).ok()?)));
-        let known = saved
+        let snapshots = self.snapshots.iter();
+        let snapshot_memberships =
+            snapshots.filter_map(|s| Some((s.index(), v2store::parse(&s.data).ok()?)));
+        let memberships = snapshot_memberships
             .chain(stored)
             .filter(|(_, membership)| membership.members().len() > 0);
-        known.max_by_key(|(index, _)| *index).unwrap_or_default().1
+        memberships
+            .max_by_key(|(index, _)| *index)
+            .unwrap_or_default()
+            .1
     }
 }
 

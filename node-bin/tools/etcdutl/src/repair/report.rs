@@ -15,8 +15,8 @@ use super::{
 };
 use crate::restore::SUGGESTED_REVISION_BUMP;
 
-/// Maximum number of flaws listed for a state other than the chosen one.
-const FLAWS_MAX: usize = 10;
+/// Maximum number of defects listed for a state other than the chosen one.
+const DEFECTS_MAX: usize = 10;
 /// Maximum number of keys listed for entries that were not applied.
 const KEYS_MAX: usize = 20;
 
@@ -28,44 +28,47 @@ fn section(title: &str, lines: &[String]) -> String {
     format!("\n{title}\n{lines}")
 }
 
-fn flaws(base: &Base) -> Vec<String> {
-    let flaws = base.survey.iter().flat_map(|survey| &survey.flaws);
-    let flaws = flaws.map(ToString::to_string);
-    flaws
+fn defects(base: &Base) -> Vec<String> {
+    let defects = base
+        .inspection
+        .iter()
+        .flat_map(|inspection| &inspection.flaws);
+    let defects = defects.map(ToString::to_string);
+    defects
         .chain(base.verify_error.iter().map(ToString::to_string))
         .collect()
 }
 
-/// Formats the section of the report that describes the damage.
+/// Formats the section of the report that describes the corruption.
 pub(super) fn findings(evidence: &Evidence) -> String {
     section("Damage", &corruption_lines(evidence))
 }
 
-/// Lists the damage in the member's files.
+/// Lists the corruption in the member's files.
 pub(super) fn corruption_lines(evidence: &Evidence) -> Vec<String> {
     let file_findings = evidence.findings.iter().cloned();
     let wal_findings = evidence
         .log
         .flaws
         .iter()
-        .map(|(file, flaw)| (file.clone(), flaw.to_string()));
+        .map(|(file, defect)| (file.clone(), defect.to_string()));
     let mut lines: Vec<String> = (file_findings.chain(wal_findings))
         .map(|(file, finding)| format!("{}: {finding}", file.display()))
         .collect();
-    let mut previous_flaws = Vec::new();
+    let mut previous_defects = Vec::new();
     for base in evidence.bases.iter().filter(|base| !base.is_superseded) {
         let name = &base.name;
-        let flaws = flaws(base);
-        // The states in one database file share most of their pages, so avoid listing the same flaws twice.
-        if flaws != previous_flaws {
+        let defects = defects(base);
+        // The states in one database file share most of their pages, so avoid listing the same defects twice.
+        if defects != previous_defects {
             lines.extend(
-                flaws
+                defects
                     .iter()
-                    .take(FLAWS_MAX)
-                    .map(|flaw| format!("{name}: {flaw}")),
+                    .take(DEFECTS_MAX)
+                    .map(|defect| format!("{name}: {defect}")),
             );
-            if flaws.len() > FLAWS_MAX {
-                lines.push(format!("{name}: and {} more", flaws.len() - FLAWS_MAX));
+            if defects.len() > DEFECTS_MAX {
+                lines.push(format!("{name}: and {} more", defects.len() - DEFECTS_MAX));
             }
         }
         if let Some(reason) = base
@@ -75,7 +78,7 @@ pub(super) fn corruption_lines(evidence: &Evidence) -> Vec<String> {
         {
             lines.push(format!("{name}: cannot replay the WAL onto it: {reason}"));
         }
-        previous_flaws = flaws;
+        previous_defects = defects;
     }
     let log = &evidence.log;
     let last = log
@@ -138,12 +141,15 @@ pub(super) fn format_without_state(evidence: &Evidence) -> String {
 /// Returns the most recent known membership.
 pub(super) fn membership(evidence: &Evidence, best: &Candidate<'_>) -> Membership {
     match best.store.reader().membership() {
-        known if known.members().len() > 0 && best.store.applied().0 >= evidence.commit_index() => {
-            (*known).clone()
+        membership
+            if membership.members().len() > 0
+                && best.store.applied().0 >= evidence.commit_index() =>
+        {
+            (*membership).clone()
         }
-        known => Some(evidence.membership())
+        membership => Some(evidence.membership())
             .filter(|newest| newest.members().len() > 0)
-            .unwrap_or_else(|| (*known).clone()),
+            .unwrap_or_else(|| (*membership).clone()),
     }
 }
 
@@ -174,7 +180,7 @@ fn verification_lines(best: &Candidate<'_>) -> Vec<String> {
             base.index()
         ));
     }
-    if best.unmarked > 0 {
+    if best.uncommitted_count > 0 {
         let reason = match best.is_sole_voter {
             true => "They are included, because this member was the only voter.",
             false => {
@@ -183,10 +189,10 @@ fn verification_lines(best: &Candidate<'_>) -> Vec<String> {
         };
         lines.push(format!(
             "The last {} replayed entries are not marked as committed. {reason}",
-            best.unmarked
+            best.uncommitted_count
         ));
     }
-    lines.push(match best.cross_check.map(|(other, verdict)| (&other.name, verdict)) {
+    lines.push(match best.cross_check.map(|(other, comparison)| (&other.name, comparison)) {
         None => "Not cross-checked: the files offer no second way to rebuild this revision.".into(),
         Some((other, Comparison::Same)) => format!("Cross-checked: rebuilding from {other} gives the same keys, leases, users, roles and alarms."),
         Some((other, Comparison::SameKeysAt(revision))) => {
@@ -204,13 +210,13 @@ fn verification_lines(best: &Candidate<'_>) -> Vec<String> {
             other.revision()
         ));
     }
-    let unchecked = base
-        .survey
+    let unchecked_pages = base
+        .inspection
         .as_ref()
-        .map_or(0, |survey| survey.unchecked_pages());
-    if unchecked > 0 {
+        .map_or(0, |inspection| inspection.unchecked_pages());
+    if unchecked_pages > 0 {
         lines.push(format!(
-            "{unchecked} page(s) have no checksum, which is normal for pages written by upstream etcd. A corrupt \
+            "{unchecked_pages} page(s) have no checksum, which is normal for pages written by upstream etcd. A corrupt \
              value in them may go undetected."
         ));
     }
@@ -229,7 +235,7 @@ fn verification_lines(best: &Candidate<'_>) -> Vec<String> {
 pub(super) fn losses(evidence: &Evidence, best: &Candidate<'_>) -> Vec<String> {
     let applied = best.store.applied().0;
     let commit = evidence.commit_index();
-    let mut lines = flaws(best.base);
+    let mut lines = defects(best.base);
     lines.extend(
         best.failures
             .iter()
@@ -241,16 +247,16 @@ pub(super) fn losses(evidence: &Evidence, best: &Candidate<'_>) -> Vec<String> {
         ));
     }
     let hides_entries =
-        |(_, flaw): &(_, Defect)| !matches!(flaw, Defect::Hole(_) | Defect::Detached);
+        |(_, defect): &(_, Defect)| !matches!(defect, Defect::Hole(_) | Defect::Detached);
     if evidence.log.segments == 0 || evidence.log.flaws.iter().any(hides_entries) {
         lines.push("Any newer writes in the damaged or missing part of the WAL. Clients may have seen them succeed.".into());
     }
-    let logged = evidence
+    let wal_entries = evidence
         .log
         .committed
         .values()
         .chain(&evidence.log.uncommitted);
-    let end = logged
+    let end = wal_entries
         .map(|entry| entry.index)
         .chain(evidence.log.snapshots.iter().map(|snapshot| snapshot.index))
         .max();

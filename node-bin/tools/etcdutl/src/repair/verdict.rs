@@ -1,4 +1,4 @@
-//! The summary at the top of the repair report: what is damaged, what can be saved, what would be lost, and the next
+//! The summary at the top of the repair report: what is corrupt, what can be saved, what would be lost, and the next
 //! command.
 
 use kvstore::{OpenError, membership::Membership, pb::etcdserverpb::RangeRequest};
@@ -18,7 +18,7 @@ use crate::restore::SUGGESTED_REVISION_BUMP;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Recoverability {
     Healthy,
-    /// A verified state can be recovered from the damaged files.
+    /// A verified state can be recovered from the corrupt files.
     Intact,
     /// Only `--salvage` can produce a snapshot.
     Unverified,

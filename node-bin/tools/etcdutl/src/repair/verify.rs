@@ -38,29 +38,32 @@ pub(super) enum VerifyError {
 
 /// Checks a database against the WAL. Returns the index of the first entry that was compared, or `None` if a snapshot
 /// has replaced all the entries that the database applied.
-pub(super) fn check(log: &SalvagedLog, survey: &Inspection) -> Result<Option<u64>, VerifyError> {
-    let (index, term) = survey.stored.applied();
+pub(super) fn check(
+    log: &SalvagedLog,
+    inspection: &Inspection,
+) -> Result<Option<u64>, VerifyError> {
+    let (index, term) = inspection.stored.applied();
     // A database may be ahead of the last hard state.
     let is_applied = |entry: &Entry| (entry.index, entry.term) == (index, term);
-    let unmarked = match log.uncommitted.iter().any(is_applied) {
+    let uncommitted = match log.uncommitted.iter().any(is_applied) {
         true => Some(&log.uncommitted),
         false => None,
     };
-    let unmarked = unmarked.into_iter().flatten();
-    let unmarked = unmarked.filter(|entry| !log.committed.contains_key(&entry.index));
-    let entries: Vec<&Entry> = log.committed.values().chain(unmarked).collect();
+    let uncommitted = uncommitted.into_iter().flatten();
+    let uncommitted = uncommitted.filter(|entry| !log.committed.contains_key(&entry.index));
+    let entries: Vec<&Entry> = log.committed.values().chain(uncommitted).collect();
     let mut runs = entries.chunk_by(|entry, next| entry.index + 1 == next.index);
     let run = runs.find(|run| run.iter().any(|entry| entry.index == index));
     if run.is_none() && !log.snapshots.iter().any(|snapshot| snapshot.index == index) {
         return Err(VerifyError::NotInWal(index));
     }
-    let store = Rebuilt::open(Some(survey), None, &mut drop)?;
+    let store = Rebuilt::open(Some(inspection), None, &mut drop)?;
     if !store.audit(run.unwrap_or_default())?.has_last_write {
-        let revision = survey.revision;
-        if survey.is_ahead_of_its_index(log.committed.values().chain(&log.uncommitted)) {
+        let revision = inspection.revision;
+        if inspection.is_ahead_of_its_index(log.committed.values().chain(&log.uncommitted)) {
             return Err(VerifyError::AheadOfIndex { index, revision });
         }
-        let is_gap = |(_, flaw): &(_, Defect)| !matches!(flaw, Defect::End(_));
+        let is_gap = |(_, defect): &(_, Defect)| !matches!(defect, Defect::End(_));
         if run.is_none_or(|run| run[0].index > 1) && log.flaws.iter().any(is_gap) {
             return Err(VerifyError::WalCorrupt { index, revision });
         }

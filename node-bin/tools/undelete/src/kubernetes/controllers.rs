@@ -26,9 +26,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Whether a controller manager renews the leader lease, or takes it over once it has expired. If there is no lease,
 /// prints a warning and returns `false`.
-pub(crate) async fn are_running(cluster: &Client, registry: &Registry) -> Outcome<bool> {
+pub(crate) async fn are_running(client: &Client, registry: &Registry) -> Outcome<bool> {
     let key = registry.controller_lease();
-    let Some(lease) = cluster.get(key.clone()).await? else {
+    let Some(lease) = client.get(key.clone()).await? else {
         note(&format!(
             "Warning: there is no leader lease that shows whether kube-controller-manager is running. {ADVICE}"
         ));
@@ -42,7 +42,7 @@ pub(crate) async fn are_running(cluster: &Client, registry: &Registry) -> Outcom
     let deadline = Instant::now() + Duration::from_secs(wait_s);
     while Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
-        let current = cluster.get(key.clone()).await?;
+        let current = client.get(key.clone()).await?;
         if current.is_some_and(|current| current.mod_revision != lease.mod_revision) {
             return Ok(true);
         }

@@ -125,10 +125,15 @@ mod tests {
             .flat_map(|segment| Namespace::new(&registry, segment))
         {
             for (path, owner) in keys {
-                let is_in = |root| namespace.contains(format!("{root}/{path}").as_bytes());
+                let is_in_namespace =
+                    |root| namespace.contains(format!("{root}/{path}").as_bytes());
                 let name = &namespace.name;
-                assert_eq!(is_in("/registry"), name == owner, "{path} in {name}");
-                assert!(!is_in("/registry2") && !is_in("/other/registry"));
+                assert_eq!(
+                    is_in_namespace("/registry"),
+                    name == owner,
+                    "{path} in {name}"
+                );
+                assert!(!is_in_namespace("/registry2") && !is_in_namespace("/other/registry"));
             }
         }
     }

@@ -71,9 +71,9 @@ pub(crate) async fn find(
                  one, and add --yes:{}",
                 dry_runs(candidates)
             );
-            if let Finding::Compacted { marked } = finding {
+            if let Finding::Compacted { marked_revision } = finding {
                 text += "\nThe file does not have the state before the deletion. ";
-                text += &export_advice(cx, namespace, ExportTarget::BeforeWrite(marked));
+                text += &export_advice(cx, namespace, ExportTarget::BeforeWrite(marked_revision));
             }
             text
         }
@@ -112,9 +112,9 @@ pub(crate) async fn find(
             }
             text
         }
-        Finding::Compacted { marked } => format!(
+        Finding::Compacted { marked_revision } => format!(
             "namespace {name} was already being deleted at the start of {location}. {}",
-            export_advice(cx, namespace, ExportTarget::BeforeWrite(marked))
+            export_advice(cx, namespace, ExportTarget::BeforeWrite(marked_revision))
         ),
         Finding::NotDeleted => format!(
             "namespace {name} exists, and was not deleted in {location}. To restore objects that were deleted from it, \
@@ -144,7 +144,7 @@ pub(crate) async fn check(
         Source::File(..) => Versions::read(cx, namespace, source)
             .await?
             .state_at(revision),
-        Source::History(..) => match record_at(&cx.cluster, &namespace.key, revision).await {
+        Source::History(..) => match record_at(&cx.client, &namespace.key, revision).await {
             Err(error) if error.is_compacted() => {
                 let advice = export_advice(cx, namespace, ExportTarget::At(revision));
                 let text = format!("revision {revision} has been compacted. {advice}");
@@ -244,17 +244,13 @@ fn export_advice(cx: &Context, namespace: &Namespace, export: ExportTarget) -> S
     )
 }
 
-async fn record_at(
-    cluster: &Client,
-    key: &Bytes,
-    revision: i64,
-) -> Result<Option<KeyValue>, Error> {
+async fn record_at(client: &Client, key: &Bytes, revision: i64) -> Result<Option<KeyValue>, Error> {
     let request = RangeRequest {
         key: key.clone(),
         revision,
         ..RangeRequest::default()
     };
-    Ok(cluster.call(request).await?.kvs.pop())
+    Ok(client.call(request).await?.kvs.pop())
 }
 
 /// The state of the Namespace object.
@@ -285,9 +281,9 @@ impl State {
 enum Finding {
     /// The last revision before the deletion began.
     Before(i64),
-    /// The state before the deletion is gone. `marked` is the earliest known write that was part of the deletion.
+    /// The state before the deletion is gone. `marked_revision` is the earliest known write that was part of the deletion.
     Compacted {
-        marked: i64,
+        marked_revision: i64,
     },
     Unreadable,
     NotDeleted,
@@ -313,8 +309,8 @@ impl Versions {
                 ..Versions::default()
             };
             let visit = |revision, record: Option<&KeyValue>| versions.add(revision, record);
-            let read = file.for_each_version(key, visit);
-            read.map_err(|error| Failure::new(1, error.to_string()))?;
+            let result = file.for_each_version(key, visit);
+            result.map_err(|error| Failure::new(1, error.to_string()))?;
             return Ok(versions);
         }
         let add = |versions: &mut Versions, event: &Event| {
@@ -327,7 +323,7 @@ impl Versions {
         let mut last_tried = 0;
         loop {
             let (mut versions, oldest) = history::read(cx, &ranges, source.revision(), add).await?;
-            let first = match record_at(&cx.cluster, key, oldest).await {
+            let first = match record_at(&cx.client, key, oldest).await {
                 // Revision 1 is always empty.
                 _ if oldest == 1 => None,
                 // Another compaction has intervened, so start again from its revision.
@@ -368,28 +364,28 @@ impl Versions {
             .states
             .iter()
             .filter(|(revision, _)| **revision > self.oldest);
-        let wanted =
+        let matching_changes =
             changes.filter(|(revision, new)| is_wanted(self.state_at(**revision - 1), **new));
-        wanted.map(|(revision, _)| revision - 1).collect()
+        matching_changes.map(|(revision, _)| revision - 1).collect()
     }
 
     fn last_deletion(&self) -> Finding {
         // The namespace may be active again, because it was recreated or because an earlier restore was interrupted.
         let newest_first = self.states.iter().rev();
         let older = newest_first.skip_while(|(_, state)| **state == State::Active);
-        let mut marked = None;
+        let mut marked_revision = None;
         for (&revision, &state) in older {
-            match (state, marked) {
-                (State::Terminating | State::Absent, _) => marked = Some(revision),
+            match (state, marked_revision) {
+                (State::Terminating | State::Absent, _) => marked_revision = Some(revision),
                 (State::Unreadable, _) => return Finding::Unreadable,
-                (State::Active, Some(marked)) if marked > self.oldest => {
-                    return Finding::Before(marked - 1);
+                (State::Active, Some(marked_revision)) if marked_revision > self.oldest => {
+                    return Finding::Before(marked_revision - 1);
                 }
                 (State::Active, _) => break,
             }
         }
-        match marked {
-            Some(marked) => Finding::Compacted { marked },
+        match marked_revision {
+            Some(marked_revision) => Finding::Compacted { marked_revision },
             None if self.states.is_empty() => Finding::Missing,
             None => Finding::NotDeleted,
         }
@@ -416,9 +412,21 @@ mod tests {
         let cases: [(&[State], _, _); 12] = [
             (&deleted, 1, Before(29)),
             (&deleted, 29, Before(29)),
-            (&deleted, 30, Compacted { marked: 30 }),
+            (
+                &deleted,
+                30,
+                Compacted {
+                    marked_revision: 30,
+                },
+            ),
             (&deleted[..4], 1, Before(29)),
-            (&deleted[2..], 15, Compacted { marked: 10 }),
+            (
+                &deleted[2..],
+                15,
+                Compacted {
+                    marked_revision: 10,
+                },
+            ),
             (&[Active, Absent], 1, Before(19)),
             (&[Active, Terminating, Absent, Active], 1, Before(19)),
             (&[Active, Absent, Active, Terminating], 1, Before(39)),

@@ -1,4 +1,4 @@
-//! The situations in which a member crashes.
+//! The scenarios in which a member crashes.
 
 use bytes::Bytes;
 use transport_core::raftpb::{ConfChangeType, EntryType};
@@ -29,7 +29,7 @@ impl World {
         let leader = world.await_leader();
         world.put(leader, 8);
         world.run_until(World::is_settled);
-        let mut followers = world.alive();
+        let mut followers = world.running_members();
         followers.retain(|id| *id != leader);
         (world, leader, followers)
     }
@@ -274,7 +274,7 @@ impl World {
     }
 }
 
-/// After the crash, the operator either forces a new cluster again, or finds that the others are back and does not.
+/// After the crash, the operator either forces a new cluster again, or skips that because the other members are back.
 #[test]
 fn survives_crashes_during_force_new_cluster() {
     let (mut world, leader, followers) = World::running(BASELINE);
@@ -289,7 +289,7 @@ fn survives_crashes_during_force_new_cluster() {
     let mut crashes = Crashes::new(victim);
     crashes.record_during(&mut world, |world| world.force_new_cluster(victim));
 
-    let mut complete = 0;
+    let mut completed_count = 0;
     for crash in crashes.by_outcome.values() {
         let _context = PanicContext(&crash.description);
         let mut retried = crash.world.fork();
@@ -298,17 +298,17 @@ fn survives_crashes_during_force_new_cluster() {
 
         let mut world = crash.world.fork();
         let log = world.member(victim).disk.open(victim, &[]);
-        let last = log
+        let last_kind = log
             .committed_entries(0)
             .last()
             .and_then(|entry| entry.kind());
         drop(log);
-        if last == Some(EntryType::ConfChange) {
-            complete += 1;
+        if last_kind == Some(EntryType::ConfChange) {
+            completed_count += 1;
             world.restart_as_sole_member(victim, status.committed);
         } else {
             crash.restart_with_every_subset(victim);
         }
     }
-    assert!(complete == 1 && crashes.by_outcome.len() > 1);
+    assert!(completed_count == 1 && crashes.by_outcome.len() > 1);
 }

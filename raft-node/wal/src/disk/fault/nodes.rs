@@ -47,9 +47,9 @@ impl File {
     }
 
     pub(super) fn set_length(&mut self, length: usize) {
-        let before = self.content.len();
-        if length < before {
-            self.change(length, before, |content| content.truncate(length));
+        let old_length = self.content.len();
+        if length < old_length {
+            self.change(length, old_length, |content| content.truncate(length));
         } else {
             // No sector changes, because the space past the end already reads as zeros.
             resize(&mut self.content, length);
@@ -61,38 +61,42 @@ impl File {
     pub(super) fn change(&mut self, from: usize, to: usize, change: impl FnOnce(&mut Vec<u8>)) {
         change(&mut self.content);
         for index in from / SECTOR..to.div_ceil(SECTOR) {
-            let before = sector(&self.durable, index);
+            let durable_sector = sector(&self.durable, index);
             let current = sector(&self.content, index);
-            let versions = self.dirty.entry(index).or_insert_with(|| vec![before]);
+            let versions = self
+                .dirty
+                .entry(index)
+                .or_insert_with(|| vec![durable_sector]);
             if versions.last() != Some(&current) {
                 versions.push(current);
             }
         }
     }
 
-    /// Persists the sectors that `choose` selects. All sectors are marked clean, whether or not they were persisted.
-    pub(super) fn sync(&mut self, mut choose: impl FnMut() -> bool) {
+    /// Persists the sectors that `should_persist` selects. All sectors are marked clean, whether or not they were
+    /// persisted.
+    pub(super) fn sync(&mut self, mut should_persist: impl FnMut() -> bool) {
         let dirty = std::mem::take(&mut self.dirty);
-        if !self.lengths.is_empty() && choose() {
+        if !self.lengths.is_empty() && should_persist() {
             resize(&mut self.durable, self.content.len());
         }
         self.lengths.clear();
         for index in dirty.into_keys() {
-            if choose() {
+            if should_persist() {
                 let current = sector(&self.content, index);
                 // A written block also extends the durable length.
                 let end = self.content.len().min((index + 1) * SECTOR);
                 if end > self.durable.len() {
                     self.durable.resize(end, 0);
                 }
-                store(&mut self.durable, index, &current);
+                write_sector(&mut self.durable, index, &current);
             }
         }
     }
 
     pub(super) fn after_crash(&self, random: &mut Random) -> File {
-        let lengths = self.lengths.len() as u64;
-        let length = match random.below(lengths + 1) {
+        let length_count = self.lengths.len() as u64;
+        let length = match random.below(length_count + 1) {
             0 => self.durable.len(),
             n => self.lengths[n as usize - 1],
         };
@@ -100,7 +104,7 @@ impl File {
         resize(&mut content, length);
         for (index, versions) in &self.dirty {
             let version = &versions[random.below(versions.len() as u64) as usize];
-            store(&mut content, *index, version);
+            write_sector(&mut content, *index, version);
         }
         File {
             durable: content.clone(),
@@ -128,7 +132,7 @@ pub(super) fn sector(bytes: &[u8], index: usize) -> [u8; SECTOR] {
 }
 
 /// Writes the part of the sector that lies within `bytes`.
-pub(super) fn store(bytes: &mut [u8], index: usize, sector: &[u8; SECTOR]) {
+pub(super) fn write_sector(bytes: &mut [u8], index: usize, sector: &[u8; SECTOR]) {
     if let Some(existing) = bytes.get_mut(index * SECTOR..) {
         let len = existing.len().min(SECTOR);
         existing[..len].copy_from_slice(&sector[..len]);

@@ -1,4 +1,4 @@
-//! Which changes survive a crash.
+//! Tests which changes survive a crash.
 
 use super::*;
 
@@ -40,7 +40,7 @@ fn synced_data_survives_and_other_data_may_not() {
 }
 
 #[test]
-fn name_changes_survive_in_order() {
+fn directory_changes_survive_a_crash_in_order() {
     let disks = crashed_disks(|disk| {
         disk.create(Path::new("a")).expect("create");
         disk.rename(Path::new("a"), Path::new("b")).expect("rename");
@@ -57,7 +57,7 @@ fn name_changes_survive_in_order() {
 #[test]
 fn a_later_sync_does_not_repair_a_failed_one() {
     let path = Path::new("file");
-    let mut lost = 0;
+    let mut lost_count = 0;
     for seed in 0..50 {
         let disk = FaultDisk::new(seed);
         let file = disk.create(path).expect("create");
@@ -72,10 +72,10 @@ fn a_later_sync_does_not_repair_a_failed_one() {
         assert!(file.sync_data().is_err());
         file.sync_data().expect("nothing is dirty any more");
         assert_eq!(disk.content(path).expect("content"), [7; 512]);
-        let after = disk.crash().content(path).expect("content");
-        lost += usize::from(after == [0; 512]);
+        let content_after_crash = disk.crash().content(path).expect("content");
+        lost_count += usize::from(content_after_crash == [0; 512]);
     }
-    assert!((10..40).contains(&lost), "{lost}");
+    assert!((10..40).contains(&lost_count), "{lost_count}");
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn one_handle_holds_the_lock_until_it_is_dropped() {
 #[test]
 fn a_killed_process_leaves_its_writes_but_no_locks() {
     let path = Path::new("file");
-    let mut lost = 0;
+    let mut lost_count = 0;
     for seed in 0..50 {
         let disk = FaultDisk::new(seed);
         let file = disk.create(path).expect("create");
@@ -118,7 +118,7 @@ fn a_killed_process_leaves_its_writes_but_no_locks() {
         assert_eq!(after_kill.content(path).expect("content"), [7; 512]);
         let reopened = after_kill.open(path, Access::ReadWrite).expect("open");
         assert!(reopened.try_lock().expect("lock"));
-        lost += usize::from(after_kill.crash().content(path).expect("content") != [7; 512]);
+        lost_count += usize::from(after_kill.crash().content(path).expect("content") != [7; 512]);
     }
-    assert!((10..45).contains(&lost), "{lost}");
+    assert!((10..45).contains(&lost_count), "{lost_count}");
 }

@@ -1,12 +1,12 @@
-//! Forms whose files, keys, signature algorithms or dates are encoded in unusual ways.
+//! Certificate variants whose files, keys, signature algorithms or dates are encoded in unusual ways.
 
 use rsa::pkcs8::{LineEnding, der::pem};
 use x509_cert::der::{Decode, Encode, asn1::Any};
 
 use super::{
-    BOTH, Form, Forms, NEITHER, authority,
+    BOTH, Form, Forms, NEITHER, ca_params,
     make::{CertAndKey, DEFAULT_OPTIONS, KeyKind, Padding, SigningOptions},
-    member,
+    member_params,
 };
 
 const SEQUENCE: u8 = 0x30;
@@ -14,14 +14,14 @@ const OCTET_STRING: u8 = 4;
 const NULL: &[u8] = &[5, 0];
 
 pub(super) fn add(forms: &mut Forms) {
-    let root = CertAndKey::self_signed(authority("encodings"), DEFAULT_OPTIONS);
-    key_files(forms, &root);
-    ec_keys(forms, &root);
-    other_keys(forms, &root);
-    certificate_files(forms);
-    signature_algorithms(forms, &root);
-    dates(forms, &root);
-    large_authority(forms);
+    let root = CertAndKey::self_signed(ca_params("encodings"), DEFAULT_OPTIONS);
+    add_key_file_cases(forms, &root);
+    add_ec_key_cases(forms, &root);
+    add_other_key_cases(forms, &root);
+    add_certificate_file_cases(forms);
+    add_signature_algorithm_cases(forms, &root);
+    add_date_cases(forms, &root);
+    add_large_authority_cases(forms);
 }
 
 fn element(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
@@ -52,8 +52,8 @@ fn add_key(forms: &mut Forms, name: &str, [leaf, root]: [&CertAndKey; 2], key: S
     forms.add(name, BOTH, &[leaf], &[root]).key = key;
 }
 
-fn key_files(forms: &mut Forms, root: &CertAndKey) {
-    let leaf = root.issue(member(), DEFAULT_OPTIONS);
+fn add_key_file_cases(forms: &mut Forms, root: &CertAndKey) {
+    let leaf = root.issue(member_params(), DEFAULT_OPTIONS);
     let key = leaf.key_pem();
     let pkcs8 = decode_pem(&leaf.key_pem());
     let curve = &fields(&fields(&pkcs8)[1])[1];
@@ -87,10 +87,10 @@ fn key_files(forms: &mut Forms, root: &CertAndKey) {
     }
 }
 
-fn ec_keys(forms: &mut Forms, root: &CertAndKey) {
+fn add_ec_key_cases(forms: &mut Forms, root: &CertAndKey) {
     for kind in [KeyKind::P256, KeyKind::P384, KeyKind::P521] {
         let leaf = root.issue(
-            member(),
+            member_params(),
             SigningOptions {
                 kind,
                 ..DEFAULT_OPTIONS
@@ -107,7 +107,7 @@ fn ec_keys(forms: &mut Forms, root: &CertAndKey) {
                 &[version, &element(OCTET_STRING, &[scalar]), rest],
             )
         };
-        let bare = element(OCTET_STRING, &[&sec1(&scalar, &[])]);
+        let key_without_public = element(OCTET_STRING, &[&sec1(&scalar, &[])]);
         // The BIT STRING starts with the number of unused bits and the point's format.
         let point = content(&content(inner.last().unwrap()));
         let x = &point[2..2 + scalar.len()];
@@ -118,7 +118,7 @@ fn ec_keys(forms: &mut Forms, root: &CertAndKey) {
         for (name, der) in [
             (
                 "without its public key",
-                element(SEQUENCE, &[&outer[0], &outer[1], &bare]),
+                element(SEQUENCE, &[&outer[0], &outer[1], &key_without_public]),
             ),
             (
                 "in SEC 1 with a compressed point",
@@ -139,10 +139,10 @@ fn ec_keys(forms: &mut Forms, root: &CertAndKey) {
     }
 }
 
-fn other_keys(forms: &mut Forms, root: &CertAndKey) {
+fn add_other_key_cases(forms: &mut Forms, root: &CertAndKey) {
     let issue = |kind| {
         root.issue(
-            member(),
+            member_params(),
             SigningOptions {
                 kind,
                 ..DEFAULT_OPTIONS
@@ -186,10 +186,10 @@ fn other_keys(forms: &mut Forms, root: &CertAndKey) {
 
     let key = include_str!("rsa-3-primes.pem");
     let pkcs1 = fields(&content(&fields(&decode_pem(key))[2]));
-    let public = element(3, &[&[0], &element(SEQUENCE, &[&pkcs1[1], &pkcs1[2]])]);
-    let public = element(SEQUENCE, &[&fields(&pkcs8)[1], &public]);
-    let leaf = root.issue_modified(member(), |fields| {
-        fields[6] = Any::from_der(&public).unwrap()
+    let public_key = element(3, &[&[0], &element(SEQUENCE, &[&pkcs1[1], &pkcs1[2]])]);
+    let public_key = element(SEQUENCE, &[&fields(&pkcs8)[1], &public_key]);
+    let leaf = root.issue_modified(member_params(), |fields| {
+        fields[6] = Any::from_der(&public_key).unwrap()
     });
     add_key(
         forms,
@@ -199,7 +199,7 @@ fn other_keys(forms: &mut Forms, root: &CertAndKey) {
     );
 }
 
-fn certificate_files(forms: &mut Forms) {
+fn add_certificate_file_cases(forms: &mut Forms) {
     const CORRUPT: &str = "-----BEGIN CERTIFICATE-----\nMIIB...\n-----END CERTIFICATE-----\n";
     const UNFINISHED: &str = "-----BEGIN CERTIFICATE-----\nMIIB\n";
     type Change = fn(&str) -> String;
@@ -220,11 +220,11 @@ fn certificate_files(forms: &mut Forms) {
     ];
     // Each form needs a CA of its own, because all of them are trusted together.
     fn add<'a>(forms: &'a mut Forms, name: &str, expected: super::Verdicts) -> &'a mut Form {
-        let root = CertAndKey::self_signed(authority(name), DEFAULT_OPTIONS);
+        let root = CertAndKey::self_signed(ca_params(name), DEFAULT_OPTIONS);
         forms.add(
             name,
             expected,
-            &[&root.issue(member(), DEFAULT_OPTIONS)],
+            &[&root.issue(member_params(), DEFAULT_OPTIONS)],
             &[&root],
         )
     }
@@ -237,7 +237,7 @@ fn certificate_files(forms: &mut Forms) {
         let form = add(forms, &format!("a CA labelled {label}"), BOTH);
         form.trusted = pem_block(label, &decode_pem(&form.trusted));
     }
-    let ignored: [(&str, Change); 3] = [
+    let ignored_changes: [(&str, Change); 3] = [
         ("that is commented out", |file| format!("# {file}")),
         ("with text after its END line", |file| {
             format!("{}x\n", file.trim_end())
@@ -246,23 +246,23 @@ fn certificate_files(forms: &mut Forms) {
             file.replacen("\nM", "\n", 1)
         }),
     ];
-    for (name, change) in ignored {
+    for (name, change) in ignored_changes {
         let form = add(forms, &format!("a CA {name}"), NEITHER);
         form.trusted = change(&form.trusted);
     }
 }
 
-fn signature_algorithms(forms: &mut Forms, root: &CertAndKey) {
+fn add_signature_algorithm_cases(forms: &mut Forms, root: &CertAndKey) {
     const ECDSA_SHA256: &[u8] = &[6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2];
     const P256: &[u8] = &[6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7];
     const ED25519: &[u8] = &[6, 3, 0x2b, 101, 112];
-    let pkcs1_id = |last| [6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, last];
+    let pkcs1_id = |last_arc| [6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, last_arc];
     let rsa_sha256 = pkcs1_id(11);
     let mgf1 = pkcs1_id(8);
     let rsa_pss = pkcs1_id(10);
     let root_with_key = |kind| {
         CertAndKey::self_signed(
-            authority(&format!("encodings {kind:?}")),
+            ca_params(&format!("encodings {kind:?}")),
             SigningOptions {
                 kind,
                 ..DEFAULT_OPTIONS
@@ -311,22 +311,37 @@ fn signature_algorithms(forms: &mut Forms, root: &CertAndKey) {
             [ED25519, NULL],
         ),
     ] {
-        let leaf =
-            issuer.issue_with_algorithm(member(), &element(SEQUENCE, &parts), Padding::Default);
+        let leaf = issuer.issue_with_algorithm(
+            member_params(),
+            &element(SEQUENCE, &parts),
+            Padding::Default,
+        );
         forms.add(name, expected, &[&leaf], &[issuer]);
     }
 
-    let hash = |last, parameters| {
-        let id = [6, 9, 0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2, last];
+    let hash = |last_arc, parameters| {
+        let id = [6, 9, 0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2, last_arc];
         element(SEQUENCE, &[&id, parameters])
     };
     let sha256 = hash(1, NULL);
-    let bare = hash(1, &[]);
+    let sha256_without_params = hash(1, &[]);
     let sha384 = hash(2, NULL);
     for (name, expected, [hash, mask_hash], salt, trailer) in [
         ("NULL parameters", BOTH, [&sha256, &sha256], 32, None),
-        ("absent parameters", BOTH, [&bare, &bare], 32, None),
-        ("an explicit trailer", BOTH, [&bare, &sha256], 32, Some(1)),
+        (
+            "absent parameters",
+            BOTH,
+            [&sha256_without_params, &sha256_without_params],
+            32,
+            None,
+        ),
+        (
+            "an explicit trailer",
+            BOTH,
+            [&sha256_without_params, &sha256],
+            32,
+            Some(1),
+        ),
         (
             "an unknown trailer",
             NEITHER,
@@ -354,12 +369,12 @@ fn signature_algorithms(forms: &mut Forms, root: &CertAndKey) {
             SEQUENCE,
             &[&rsa_pss, &element(SEQUENCE, &[&parameters.concat()])],
         );
-        let leaf = rsa.issue_with_algorithm(member(), &algorithm, Padding::Pss);
+        let leaf = rsa.issue_with_algorithm(member_params(), &algorithm, Padding::Pss);
         forms.add(format!("RSA-PSS with {name}"), expected, &[&leaf], &[&rsa]);
     }
 }
 
-fn dates(forms: &mut Forms, root: &CertAndKey) {
+fn add_date_cases(forms: &mut Forms, root: &CertAndKey) {
     const UTC: u8 = 0x17;
     const GENERALIZED: u8 = 0x18;
     for (expected, tag, text) in [
@@ -372,7 +387,7 @@ fn dates(forms: &mut Forms, root: &CertAndKey) {
     ] {
         let end = element(GENERALIZED, &[b"99991231235959Z"]);
         let validity = element(SEQUENCE, &[&element(tag, &[text.as_bytes()]), &end]);
-        let leaf = root.issue_modified(member(), |fields| {
+        let leaf = root.issue_modified(member_params(), |fields| {
             fields[4] = Any::from_der(&validity).unwrap()
         });
         forms.add(format!("valid from {text}"), expected, &[&leaf], &[root]);
@@ -380,7 +395,7 @@ fn dates(forms: &mut Forms, root: &CertAndKey) {
 }
 
 /// Go limits the size of RSA keys only in certificates that are sent. The files are fixtures, because signing is slow.
-fn large_authority(forms: &mut Forms) {
+fn add_large_authority_cases(forms: &mut Forms) {
     let root = include_str!("../../../../tls/core/tests/fixtures/rsa-16384-authority.ca.pem");
     let leaf = include_str!("../../../../tls/core/tests/fixtures/rsa-16384-authority.pem");
     for (name, is_accepted, chain) in [

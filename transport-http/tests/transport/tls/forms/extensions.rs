@@ -1,12 +1,12 @@
-//! Forms with constraints and malformed values in their extensions.
+//! Certificate variants whose extensions contain constraints or malformed values.
 
 use rcgen::{CertificateParams, CustomExtension, KeyUsagePurpose};
 use x509_cert::der::{Decode, asn1::Any};
 
 use super::{
-    BOTH, Forms, NEITHER, Verdicts, authority,
+    BOTH, Forms, NEITHER, Verdicts, ca_params,
     make::{CertAndKey, DEFAULT_OPTIONS},
-    member, modified, pem_file,
+    member_params, modified, pem_file,
 };
 
 // The last arc of extensions below 2.5.29.
@@ -36,15 +36,15 @@ const POLICY_TWO: &[u8] = &[0x2a, 3, 2];
 const LONG_POLICY: &[u8] = &[0x2a; 45];
 
 pub(crate) fn add(forms: &mut Forms) {
-    let root = CertAndKey::self_signed(authority("limits"), DEFAULT_OPTIONS);
-    issuers(forms, &root);
-    policies(forms, &root);
-    constraints(forms, &root);
-    constrained_names(forms, &root);
-    malformed(forms, &root);
+    let root = CertAndKey::self_signed(ca_params("limits"), DEFAULT_OPTIONS);
+    add_issuer_cases(forms, &root);
+    add_policy_cases(forms, &root);
+    add_constraint_cases(forms, &root);
+    add_constrained_name_cases(forms, &root);
+    add_malformed_cases(forms, &root);
 }
 
-/// An element of less than 128 bytes in DER.
+/// Encodes a DER element with less than 128 bytes of content.
 fn element(tag: u8, content: &[u8]) -> Vec<u8> {
     assert!(content.len() < 128);
     [&[tag, content.len() as u8], content].concat()
@@ -63,7 +63,7 @@ fn critical(mut extension: CustomExtension) -> CustomExtension {
     extension
 }
 
-/// The address of the member, and one more name.
+/// Builds a subject alternative name extension with the member's address and one additional name.
 fn alt_names_with(kind: u8, name: &[u8]) -> CustomExtension {
     let names = [element(IP, &[127, 0, 0, 1]), element(kind, name)];
     extension(SUBJECT_ALT_NAMES, sequence(&names))
@@ -71,8 +71,9 @@ fn alt_names_with(kind: u8, name: &[u8]) -> CustomExtension {
 
 fn with_extensions(params: CertificateParams, extensions: &[CustomExtension]) -> CertificateParams {
     modified(params, |params| {
-        let is_alt_names =
-            |added: &CustomExtension| added.oid_components().last() == Some(SUBJECT_ALT_NAMES);
+        let is_alt_names = |extension: &CustomExtension| {
+            extension.oid_components().last() == Some(SUBJECT_ALT_NAMES)
+        };
         if extensions.iter().any(is_alt_names) {
             params.subject_alt_names.clear();
         }
@@ -88,20 +89,20 @@ fn add_chain(
     expected: Verdicts,
     extensions: &[Vec<CustomExtension>],
 ) {
-    let mut holders: Vec<CertAndKey> = Vec::new();
+    let mut chain: Vec<CertAndKey> = Vec::new();
     for (depth, cert_extensions) in extensions.iter().enumerate() {
         let params = match depth + 1 == extensions.len() {
-            true => member(),
-            false => authority(&format!("intermediate {depth}")),
+            true => member_params(),
+            false => ca_params(&format!("intermediate {depth}")),
         };
-        let issuer = holders.last().unwrap_or(root);
-        holders.push(issuer.issue(with_extensions(params, cert_extensions), DEFAULT_OPTIONS));
+        let issuer = chain.last().unwrap_or(root);
+        chain.push(issuer.issue(with_extensions(params, cert_extensions), DEFAULT_OPTIONS));
     }
-    let holders: Vec<_> = holders.iter().rev().collect();
-    forms.add(name, expected, &holders, &[root]);
+    let chain: Vec<_> = chain.iter().rev().collect();
+    forms.add(name, expected, &chain, &[root]);
 }
 
-fn issuers(forms: &mut Forms, root: &CertAndKey) {
+fn add_issuer_cases(forms: &mut Forms, root: &CertAndKey) {
     use KeyUsagePurpose::{CrlSign, DigitalSignature};
     for (name, expected, usages) in [
         (
@@ -111,14 +112,14 @@ fn issuers(forms: &mut Forms, root: &CertAndKey) {
         ),
         ("without a key usage", BOTH, vec![]),
     ] {
-        let intermediate = modified(authority(name), |params| params.key_usages = usages);
+        let intermediate = modified(ca_params(name), |params| params.key_usages = usages);
         let intermediate = root.issue(intermediate, DEFAULT_OPTIONS);
-        let leaf = intermediate.issue(member(), DEFAULT_OPTIONS);
+        let leaf = intermediate.issue(member_params(), DEFAULT_OPTIONS);
         let name = format!("an intermediate {name}");
         forms.add(name, expected, &[&leaf, &intermediate], &[root]);
     }
-    let params = modified(authority("renewed"), |params| {
-        params.subject_alt_names = member().subject_alt_names;
+    let params = modified(ca_params("renewed"), |params| {
+        params.subject_alt_names = member_params().subject_alt_names;
     });
     let self_signed = CertAndKey::self_signed(params.clone(), DEFAULT_OPTIONS);
     forms.add(
@@ -131,53 +132,60 @@ fn issuers(forms: &mut Forms, root: &CertAndKey) {
     forms.0.last_mut().unwrap().chain = pem_file([&self_signed.renew(copy)]);
 }
 
-fn policies(forms: &mut Forms, root: &CertAndKey) {
-    let asserts = |policy| extension(POLICIES, sequence(&[sequence(&[element(6, policy)])]));
-    let limit =
+fn add_policy_cases(forms: &mut Forms, root: &CertAndKey) {
+    let policy_extension =
+        |policy| extension(POLICIES, sequence(&[sequence(&[element(6, policy)])]));
+    let policy_constraint =
         |tag, skip_certs| extension(POLICY_CONSTRAINTS, sequence(&[element(tag, &[skip_certs])]));
-    let requires = |skip_certs| limit(0x80, skip_certs);
-    let maps = |from, to| {
+    let require_policy = |skip_certs| policy_constraint(0x80, skip_certs);
+    let policy_mapping = |from, to| {
         let pair = sequence(&[element(6, from), element(6, to)]);
         extension(MAPPINGS, sequence(&[pair]))
     };
-    let strict = |policy| vec![asserts(policy), requires(0)];
-    let no_any = extension(INHIBIT_ANY, element(2, &[0]));
-    let both = sequence(&[element(0x80, &[0]), element(0x81, &[0])]);
-    let no_mapping = vec![asserts(POLICY_ONE), extension(POLICY_CONSTRAINTS, both)];
-    let mapping = vec![asserts(POLICY_ONE), maps(POLICY_ONE, POLICY_TWO)];
+    let required_policy = |policy| vec![policy_extension(policy), require_policy(0)];
+    let inhibit_any_policy = extension(INHIBIT_ANY, element(2, &[0]));
+    let require_and_inhibit = sequence(&[element(0x80, &[0]), element(0x81, &[0])]);
+    let no_mapping = vec![
+        policy_extension(POLICY_ONE),
+        extension(POLICY_CONSTRAINTS, require_and_inhibit),
+    ];
+    let mapping = vec![
+        policy_extension(POLICY_ONE),
+        policy_mapping(POLICY_ONE, POLICY_TWO),
+    ];
     #[rustfmt::skip]
     let chains = [
-        ("the required policy", BOTH, vec![strict(POLICY_ONE), vec![asserts(POLICY_ONE)]]),
-        ("a long required policy", BOTH, vec![strict(LONG_POLICY), vec![asserts(LONG_POLICY)]]),
-        ("no policy, though one is required", NEITHER, vec![strict(POLICY_ONE), vec![]]),
-        ("another policy than the required one", NEITHER, vec![strict(POLICY_ONE), vec![asserts(POLICY_TWO)]]),
-        ("another policy, and none is required", BOTH, vec![vec![asserts(POLICY_ONE)], vec![asserts(POLICY_TWO)]]),
-        ("a policy below any policy", BOTH, vec![strict(ANY_POLICY), vec![asserts(POLICY_TWO)]]),
-        ("any policy", BOTH, vec![strict(POLICY_ONE), vec![asserts(ANY_POLICY)]]),
-        ("any policy, which is inhibited", NEITHER, vec![vec![asserts(POLICY_ONE), requires(0), no_any], vec![asserts(ANY_POLICY)]]),
-        ("a policy is required from the member on", NEITHER, vec![vec![requires(1)], vec![]]),
-        ("a policy is required below the member", BOTH, vec![vec![requires(2)], vec![]]),
-        ("a policy is required two levels below", NEITHER, vec![vec![requires(2)], vec![], vec![]]),
-        ("no policy, though it requires one itself", NEITHER, vec![vec![requires(0)]]),
-        ("a mapped policy", BOTH, vec![strict(POLICY_ONE), mapping.clone(), vec![asserts(POLICY_TWO)]]),
-        ("a policy that is mapped away", NEITHER, vec![strict(POLICY_ONE), mapping.clone(), vec![asserts(POLICY_ONE)]]),
-        ("a mapping that is inhibited", NEITHER, vec![no_mapping, mapping, vec![asserts(POLICY_TWO)]]),
-        ("a critical policy", BOTH, vec![vec![critical(asserts(POLICY_ONE))], vec![critical(asserts(POLICY_ONE))]]),
-        ("a critical demand for its policy", BOTH, vec![vec![asserts(POLICY_ONE), critical(requires(0))], vec![asserts(POLICY_ONE)]]),
-        ("a critical demand for another policy", NEITHER, vec![vec![asserts(POLICY_ONE), critical(requires(0))], vec![asserts(POLICY_TWO)]]),
-        ("a critical mapping", BOTH, vec![strict(POLICY_ONE), vec![asserts(POLICY_ONE), critical(maps(POLICY_ONE, POLICY_TWO))], vec![asserts(POLICY_TWO)]]),
+        ("the required policy", BOTH, vec![required_policy(POLICY_ONE), vec![policy_extension(POLICY_ONE)]]),
+        ("a long required policy", BOTH, vec![required_policy(LONG_POLICY), vec![policy_extension(LONG_POLICY)]]),
+        ("no policy, though one is required", NEITHER, vec![required_policy(POLICY_ONE), vec![]]),
+        ("another policy than the required one", NEITHER, vec![required_policy(POLICY_ONE), vec![policy_extension(POLICY_TWO)]]),
+        ("another policy, and none is required", BOTH, vec![vec![policy_extension(POLICY_ONE)], vec![policy_extension(POLICY_TWO)]]),
+        ("a policy below any policy", BOTH, vec![required_policy(ANY_POLICY), vec![policy_extension(POLICY_TWO)]]),
+        ("any policy", BOTH, vec![required_policy(POLICY_ONE), vec![policy_extension(ANY_POLICY)]]),
+        ("any policy, which is inhibited", NEITHER, vec![vec![policy_extension(POLICY_ONE), require_policy(0), inhibit_any_policy], vec![policy_extension(ANY_POLICY)]]),
+        ("a policy is required from the member on", NEITHER, vec![vec![require_policy(1)], vec![]]),
+        ("a policy is required below the member", BOTH, vec![vec![require_policy(2)], vec![]]),
+        ("a policy is required two levels below", NEITHER, vec![vec![require_policy(2)], vec![], vec![]]),
+        ("no policy, though it requires one itself", NEITHER, vec![vec![require_policy(0)]]),
+        ("a mapped policy", BOTH, vec![required_policy(POLICY_ONE), mapping.clone(), vec![policy_extension(POLICY_TWO)]]),
+        ("a policy that is mapped away", NEITHER, vec![required_policy(POLICY_ONE), mapping.clone(), vec![policy_extension(POLICY_ONE)]]),
+        ("a mapping that is inhibited", NEITHER, vec![no_mapping, mapping, vec![policy_extension(POLICY_TWO)]]),
+        ("a critical policy", BOTH, vec![vec![critical(policy_extension(POLICY_ONE))], vec![critical(policy_extension(POLICY_ONE))]]),
+        ("a critical demand for its policy", BOTH, vec![vec![policy_extension(POLICY_ONE), critical(require_policy(0))], vec![policy_extension(POLICY_ONE)]]),
+        ("a critical demand for another policy", NEITHER, vec![vec![policy_extension(POLICY_ONE), critical(require_policy(0))], vec![policy_extension(POLICY_TWO)]]),
+        ("a critical mapping", BOTH, vec![required_policy(POLICY_ONE), vec![policy_extension(POLICY_ONE), critical(policy_mapping(POLICY_ONE, POLICY_TWO))], vec![policy_extension(POLICY_TWO)]]),
         ("twelve intermediates", BOTH, vec![vec![]; 13]),
-        ("a mapping to any policy", NEITHER, vec![vec![asserts(POLICY_ONE), maps(POLICY_ONE, ANY_POLICY)], vec![]]),
+        ("a mapping to any policy", NEITHER, vec![vec![policy_extension(POLICY_ONE), policy_mapping(POLICY_ONE, ANY_POLICY)], vec![]]),
     ];
     for (name, expected, extensions) in chains {
         add_chain(forms, root, name, expected, &extensions);
     }
 }
 
-fn constraints(forms: &mut Forms, root: &CertAndKey) {
+fn add_constraint_cases(forms: &mut Forms, root: &CertAndKey) {
     let excludes = |kind, name: &[u8]| {
-        let trees = element(0xa1, &sequence(&[element(kind, name)]));
-        extension(NAME_CONSTRAINTS, sequence(&[trees]))
+        let subtrees = element(0xa1, &sequence(&[element(kind, name)]));
+        extension(NAME_CONSTRAINTS, sequence(&[subtrees]))
     };
     let dns_exclusion = || excludes(DNS, b"a.example");
     #[rustfmt::skip]
@@ -201,21 +209,21 @@ fn constraints(forms: &mut Forms, root: &CertAndKey) {
     let name = "a trusted authority with a critical constraint of an unknown kind";
     let unknown = [critical(excludes(REGISTERED_ID, POLICY_ONE))];
     let constrained_root = CertAndKey::self_signed(
-        with_extensions(authority("unknown kind"), &unknown),
+        with_extensions(ca_params("unknown kind"), &unknown),
         DEFAULT_OPTIONS,
     );
     add_chain(forms, &constrained_root, name, NEITHER, &[vec![]]);
 }
 
-fn constrained_names(forms: &mut Forms, root: &CertAndKey) {
+fn add_constrained_name_cases(forms: &mut Forms, root: &CertAndKey) {
     const PERMITS: u8 = 0xa0;
     const EXCLUDES: u8 = 0xa1;
     let constraint = |list, kind, name: &[u8]| {
-        let trees = element(list, &sequence(&[element(kind, name)]));
-        extension(NAME_CONSTRAINTS, sequence(&[trees]))
+        let subtrees = element(list, &sequence(&[element(kind, name)]));
+        extension(NAME_CONSTRAINTS, sequence(&[subtrees]))
     };
     let spiffe = b"spiffe://a.example/app";
-    let mapped = [&[0; 10][..], &[255, 255, 10, 0, 0, 1]].concat();
+    let ipv4_mapped = [&[0; 10][..], &[255, 255, 10, 0, 0, 1]].concat();
     #[rustfmt::skip]
     let chains: [(_, _, _, _, &[u8], &[u8]); _] = [
         ("a permitted URI", BOTH, PERMITS, URI, b"a.example", spiffe),
@@ -238,7 +246,7 @@ fn constrained_names(forms: &mut Forms, root: &CertAndKey) {
         ("a wildcard over a permitted name", NEITHER, PERMITS, DNS, b"a.example", b"*.example"),
         ("addresses in a permitted network", BOTH, PERMITS, IP, &[127, 0, 0, 0, 255, 128, 0, 0], &[127, 127, 0, 1]),
         ("an address beside the permitted network", NEITHER, PERMITS, IP, &[127, 0, 0, 0, 255, 128, 0, 0], &[127, 128, 0, 1]),
-        ("an address of another version than the permitted ones", NEITHER, PERMITS, IP, &[0; 8], &mapped),
+        ("an address of another version than the permitted ones", NEITHER, PERMITS, IP, &[0; 8], &ipv4_mapped),
         ("an excluded address", NEITHER, EXCLUDES, IP, &[10, 0, 0, 0, 255, 0, 0, 0], &[10, 1, 2, 3]),
     ];
     for (name, expected, list, kind, subtree, leaf_name) in chains {
@@ -252,28 +260,32 @@ fn constrained_names(forms: &mut Forms, root: &CertAndKey) {
 
     let uri_constraint = || vec![constraint(PERMITS, URI, b"b.example")];
     let uri_name = || vec![alt_names_with(URI, spiffe)];
-    let unit = sequence(&[element(6, &[0x55, 4, 10]), element(12, b"company")]);
-    let company = constraint(PERMITS, DIRECTORY, &sequence(&[element(0x31, &unit)]));
+    let organization = sequence(&[element(6, &[0x55, 4, 10]), element(12, b"company")]);
+    let directory_constraint = constraint(
+        PERMITS,
+        DIRECTORY,
+        &sequence(&[element(0x31, &organization)]),
+    );
     #[rustfmt::skip]
     let chains = [
         ("a URI that an authority further up does not permit", NEITHER, vec![uri_constraint(), vec![], uri_name()]),
         ("an intermediate with a URI that is not permitted", NEITHER, vec![uri_constraint(), uri_name(), vec![]]),
         ("an authority outside its own constraints", BOTH, vec![[uri_constraint(), uri_name()].concat(), vec![]]),
-        ("a constraint on directory names", BOTH, vec![vec![company.clone()], vec![]]),
-        ("a critical constraint on directory names", NEITHER, vec![vec![critical(company)], vec![]]),
+        ("a constraint on directory names", BOTH, vec![vec![directory_constraint.clone()], vec![]]),
+        ("a critical constraint on directory names", NEITHER, vec![vec![critical(directory_constraint)], vec![]]),
     ];
     for (name, expected, extensions) in chains {
         add_chain(forms, root, name, expected, &extensions);
     }
     let constrained_root = CertAndKey::self_signed(
-        with_extensions(authority("for URIs"), &uri_constraint()),
+        with_extensions(ca_params("for URIs"), &uri_constraint()),
         DEFAULT_OPTIONS,
     );
     let name = "a URI that the trusted authority does not permit";
     add_chain(forms, &constrained_root, name, NEITHER, &[uri_name()]);
 }
 
-fn malformed(forms: &mut Forms, root: &CertAndKey) {
+fn add_malformed_cases(forms: &mut Forms, root: &CertAndKey) {
     let null = |arc| extension(arc, element(5, &[]));
     let unknown_names = extension(
         SUBJECT_ALT_NAMES,
@@ -298,11 +310,19 @@ fn malformed(forms: &mut Forms, root: &CertAndKey) {
     let name = "an intermediate with an address of three bytes";
     add_chain(forms, root, name, NEITHER, &extensions);
     let unused_intermediate = root.issue(
-        with_extensions(authority("needless"), &[null(POLICIES)]),
+        with_extensions(ca_params("needless"), &[null(POLICIES)]),
         DEFAULT_OPTIONS,
     );
-    let sent = [&root.issue(member(), DEFAULT_OPTIONS), &unused_intermediate];
-    forms.add("a needless malformed certificate", NEITHER, &sent, &[root]);
+    let presented_chain = [
+        &root.issue(member_params(), DEFAULT_OPTIONS),
+        &unused_intermediate,
+    ];
+    forms.add(
+        "a needless malformed certificate",
+        NEITHER,
+        &presented_chain,
+        &[root],
+    );
 
     const SERIAL: usize = 1;
     const SUBJECT: usize = 5;
@@ -321,7 +341,7 @@ fn malformed(forms: &mut Forms, root: &CertAndKey) {
     ];
     for (name, expected, field_index, value) in changes {
         let value = Any::from_der(&value).unwrap();
-        let leaf = root.issue_modified(member(), |fields| fields[field_index] = value);
+        let leaf = root.issue_modified(member_params(), |fields| fields[field_index] = value);
         forms.add(name, expected, &[&leaf], &[root]);
     }
 }

@@ -1,4 +1,4 @@
-//! Revocation lists of many forms, with the clients that etcd admits under each.
+//! Variants of certificate revocation lists (CRLs), each with the clients that etcd accepts under it.
 
 use testkit::authority::Authority;
 use x509_cert::der::{Decode, Encode, asn1::Any};

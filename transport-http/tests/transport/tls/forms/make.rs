@@ -85,14 +85,14 @@ impl Key {
     }
 
     fn public_key_der(&self) -> Vec<u8> {
-        let public = match self {
+        let public_key = match self {
             Key::P256(key) => key.public_key().to_public_key_der(),
             Key::P384(key) => key.public_key().to_public_key_der(),
             Key::P521(key) => key.public_key().to_public_key_der(),
             Key::Rsa(key) => key.to_public_key().to_public_key_der(),
             Key::Ed25519(key) => return key.subject_public_key_info(),
         };
-        public.unwrap().into_vec()
+        public_key.unwrap().into_vec()
     }
 
     fn sign(&self, hash: Hash, message: &[u8]) -> Vec<u8> {
@@ -199,23 +199,23 @@ impl CertAndKey {
         }
     }
 
-    /// Signs another certificate for its own key.
+    /// Signs a new certificate for this certificate's key.
     pub(crate) fn renew(&self, params: CertificateParams) -> Vec<u8> {
         certificate(&params, &self.key, &self.params, &self.key, DEFAULT_OPTIONS)
     }
 
-    /// Issues a certificate whose fields, starting with the version, `change` modifies before signing.
+    /// Issues a certificate after letting `change` modify its fields, the first of which is the version.
     pub(crate) fn issue_modified(
         &self,
         params: CertificateParams,
         change: impl FnOnce(&mut [Any]),
     ) -> CertAndKey {
-        let mut issued = self.issue(params, DEFAULT_OPTIONS);
-        let parts = Vec::<Any>::from_der(&issued.certificate).unwrap();
+        let mut cert = self.issue(params, DEFAULT_OPTIONS);
+        let parts = Vec::<Any>::from_der(&cert.certificate).unwrap();
         let mut fields = Vec::<Any>::from_der(&parts[0].to_der().unwrap()).unwrap();
         change(&mut fields);
-        issued.certificate = sign_fields(fields, &self.key, DEFAULT_OPTIONS.hash);
-        issued
+        cert.certificate = sign_fields(fields, &self.key, DEFAULT_OPTIONS.hash);
+        cert
     }
 
     /// Issues a certificate signed with SHA-256, and labels the signature with an arbitrary `AlgorithmIdentifier`.
@@ -226,15 +226,15 @@ impl CertAndKey {
         padding: Padding,
     ) -> CertAndKey {
         let algorithm = Any::from_der(algorithm).unwrap();
-        let mut issued = self.issue_modified(params, |fields| fields[2] = algorithm.clone());
-        let mut parts = Vec::<Any>::from_der(&issued.certificate).unwrap();
+        let mut cert = self.issue_modified(params, |fields| fields[2] = algorithm.clone());
+        let mut parts = Vec::<Any>::from_der(&cert.certificate).unwrap();
         parts[1] = algorithm;
         if let (Padding::Pss, Key::Rsa(key)) = (padding, &self.key) {
             let signature = key.pss_sign::<Sha256>(&parts[0].to_der().unwrap()).unwrap();
             parts[2] = to_any(&BitString::from_bytes(&signature).unwrap());
         }
-        issued.certificate = parts.to_der().unwrap();
-        issued
+        cert.certificate = parts.to_der().unwrap();
+        cert
     }
 
     /// The key in PEM.

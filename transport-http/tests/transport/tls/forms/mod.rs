@@ -81,34 +81,34 @@ impl Forms {
     }
 }
 
-/// All forms. Each has authorities with names of their own, so that one file may contain all authorities.
+/// Returns all certificate variants. Each uses uniquely named CAs, so that one file can contain all of them.
 pub(crate) fn all() -> Vec<Form> {
     let mut forms = Forms::default();
-    keys_and_hashes(&mut forms);
-    versions_and_authorities(&mut forms);
-    usages(&mut forms);
-    names(&mut forms);
-    chains(&mut forms);
+    add_key_and_hash_cases(&mut forms);
+    add_version_and_authority_cases(&mut forms);
+    add_usage_cases(&mut forms);
+    add_name_cases(&mut forms);
+    add_chain_cases(&mut forms);
     validity::add(&mut forms);
     extensions::add(&mut forms);
     encodings::add(&mut forms);
     forms.0
 }
 
-fn named(name: &str) -> CertificateParams {
+fn params_with_common_name(name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
     params
 }
 
-fn authority(name: &str) -> CertificateParams {
-    let mut params = named(name);
+fn ca_params(name: &str) -> CertificateParams {
+    let mut params = params_with_common_name(name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params
 }
 
-fn member() -> CertificateParams {
+fn member_params() -> CertificateParams {
     let mut params = CertificateParams::new(["127.0.0.1".into()]).unwrap();
     params.distinguished_name.push(DnType::CommonName, "member");
     params.extended_key_usages = vec![
@@ -127,7 +127,7 @@ fn modified(
     params
 }
 
-fn keys_and_hashes(forms: &mut Forms) {
+fn add_key_and_hash_cases(forms: &mut Forms) {
     const KINDS: [KeyKind; 6] = [
         KeyKind::P256,
         KeyKind::P384,
@@ -136,10 +136,10 @@ fn keys_and_hashes(forms: &mut Forms) {
         KeyKind::Rsa1024,
         KeyKind::Rsa2048,
     ];
-    let root = CertAndKey::self_signed(authority("keys"), DEFAULT_OPTIONS);
+    let root = CertAndKey::self_signed(ca_params("keys"), DEFAULT_OPTIONS);
     for kind in KINDS {
         let leaf = root.issue(
-            member(),
+            member_params(),
             SigningOptions {
                 kind,
                 ..DEFAULT_OPTIONS
@@ -149,7 +149,7 @@ fn keys_and_hashes(forms: &mut Forms) {
     }
     for kind in KINDS {
         let root = CertAndKey::self_signed(
-            authority(&format!("{kind:?}")),
+            ca_params(&format!("{kind:?}")),
             SigningOptions {
                 kind,
                 ..DEFAULT_OPTIONS
@@ -157,7 +157,7 @@ fn keys_and_hashes(forms: &mut Forms) {
         );
         for hash in [Hash::Sha256, Hash::Sha384, Hash::Sha512] {
             let leaf = root.issue(
-                member(),
+                member_params(),
                 SigningOptions {
                     hash,
                     ..DEFAULT_OPTIONS
@@ -169,7 +169,7 @@ fn keys_and_hashes(forms: &mut Forms) {
     }
     let hash = Hash::Sha1;
     let leaf = root.issue(
-        member(),
+        member_params(),
         SigningOptions {
             hash,
             ..DEFAULT_OPTIONS
@@ -178,31 +178,31 @@ fn keys_and_hashes(forms: &mut Forms) {
     forms.add("signed with SHA-1", NEITHER, &[&leaf], &[&root]);
     let kind = KeyKind::RsaLargeExponent;
     let root = CertAndKey::self_signed(
-        authority("exponent"),
+        ca_params("exponent"),
         SigningOptions {
             kind,
             ..DEFAULT_OPTIONS
         },
     );
-    let leaf = root.issue(member(), DEFAULT_OPTIONS);
+    let leaf = root.issue(member_params(), DEFAULT_OPTIONS);
     forms.add("signed with a large exponent", NEITHER, &[&leaf], &[&root]);
 }
 
-fn versions_and_authorities(forms: &mut Forms) {
+fn add_version_and_authority_cases(forms: &mut Forms) {
     let version_1 = SigningOptions {
         version: 1,
         ..DEFAULT_OPTIONS
     };
-    let root = CertAndKey::self_signed(authority("versions"), DEFAULT_OPTIONS);
+    let root = CertAndKey::self_signed(ca_params("versions"), DEFAULT_OPTIONS);
     // Version 1 has no field for the address, which a server's certificate needs.
     forms.add(
         "version 1",
         CLIENT,
-        &[&root.issue(member(), version_1)],
+        &[&root.issue(member_params(), version_1)],
         &[&root],
     );
-    let old_root = CertAndKey::self_signed(named("version 1"), version_1);
-    let leaf = old_root.issue(member(), DEFAULT_OPTIONS);
+    let old_root = CertAndKey::self_signed(params_with_common_name("version 1"), version_1);
+    let leaf = old_root.issue(member_params(), DEFAULT_OPTIONS);
     forms.add(
         "signed by an authority in version 1",
         BOTH,
@@ -211,8 +211,8 @@ fn versions_and_authorities(forms: &mut Forms) {
     );
 
     let authority_with_address = |name| {
-        modified(authority(name), |params| {
-            params.subject_alt_names = member().subject_alt_names;
+        modified(ca_params(name), |params| {
+            params.subject_alt_names = member_params().subject_alt_names;
         })
     };
     let trusted_self_signed =
@@ -233,7 +233,7 @@ fn versions_and_authorities(forms: &mut Forms) {
     let sub_authority = root.issue(authority_with_address("authority below"), DEFAULT_OPTIONS);
     forms.add("marked as an authority", BOTH, &[&sub_authority], &[&root]);
     let self_signed = CertAndKey::self_signed(
-        modified(member(), |params| set_common_name(params, "lone")),
+        modified(member_params(), |params| set_common_name(params, "lone")),
         DEFAULT_OPTIONS,
     );
     forms.add(
@@ -242,9 +242,9 @@ fn versions_and_authorities(forms: &mut Forms) {
         &[&self_signed],
         &[&self_signed],
     );
-    let untrusted_root = CertAndKey::self_signed(authority("elsewhere"), DEFAULT_OPTIONS);
+    let untrusted_root = CertAndKey::self_signed(ca_params("elsewhere"), DEFAULT_OPTIONS);
     let pinned = untrusted_root.issue(
-        modified(member(), |params| set_common_name(params, "pinned")),
+        modified(member_params(), |params| set_common_name(params, "pinned")),
         DEFAULT_OPTIONS,
     );
     forms.add(
@@ -253,26 +253,26 @@ fn versions_and_authorities(forms: &mut Forms) {
         &[&pinned],
         &[&pinned],
     );
-    let child = pinned.issue(member(), DEFAULT_OPTIONS);
+    let child = pinned.issue(member_params(), DEFAULT_OPTIONS);
     forms.add(
         "signed by a trusted certificate that is no authority",
         NEITHER,
         &[&child],
         &[&pinned],
     );
-    let same_name_root = CertAndKey::self_signed(authority("versions"), DEFAULT_OPTIONS);
-    let leaf = same_name_root.issue(member(), DEFAULT_OPTIONS);
+    let same_name_root = CertAndKey::self_signed(ca_params("versions"), DEFAULT_OPTIONS);
+    let leaf = same_name_root.issue(member_params(), DEFAULT_OPTIONS);
     forms.add(
         "signed by another authority of the same name",
         NEITHER,
         &[&leaf],
         &[&root],
     );
-    let non_signing = modified(authority("mute"), |params| {
+    let non_signing = modified(ca_params("mute"), |params| {
         params.key_usages = vec![KeyUsagePurpose::CrlSign];
     });
     let non_signing = CertAndKey::self_signed(non_signing, DEFAULT_OPTIONS);
-    let leaf = non_signing.issue(member(), DEFAULT_OPTIONS);
+    let leaf = non_signing.issue(member_params(), DEFAULT_OPTIONS);
     forms.add(
         "signed by an authority that may not sign",
         NEITHER,
@@ -285,9 +285,9 @@ fn set_common_name(params: &mut CertificateParams, name: &str) {
     params.distinguished_name.push(DnType::CommonName, name);
 }
 
-fn usages(forms: &mut Forms) {
+fn add_usage_cases(forms: &mut Forms) {
     use ExtendedKeyUsagePurpose::{Any, ClientAuth, CodeSigning, ServerAuth};
-    let root = CertAndKey::self_signed(authority("usages"), DEFAULT_OPTIONS);
+    let root = CertAndKey::self_signed(ca_params("usages"), DEFAULT_OPTIONS);
     for (name, expected, usages) in [
         ("any usage", BOTH, vec![Any]),
         ("no usage", BOTH, vec![]),
@@ -295,7 +295,9 @@ fn usages(forms: &mut Forms) {
         ("for servers", SERVER, vec![ServerAuth]),
         ("for code", NEITHER, vec![CodeSigning]),
     ] {
-        let leaf = modified(member(), |params| params.extended_key_usages = usages);
+        let leaf = modified(member_params(), |params| {
+            params.extended_key_usages = usages
+        });
         forms.add(
             name,
             expected,
@@ -303,7 +305,7 @@ fn usages(forms: &mut Forms) {
             &[&root],
         );
     }
-    let leaf = modified(member(), |params| {
+    let leaf = modified(member_params(), |params| {
         params.key_usages = vec![KeyUsagePurpose::KeyEncipherment];
     });
     forms.add(
@@ -313,12 +315,12 @@ fn usages(forms: &mut Forms) {
         &[&root],
     );
     let client_only_authority = |name| {
-        modified(authority(name), |params| {
+        modified(ca_params(name), |params| {
             params.extended_key_usages = vec![ClientAuth]
         })
     };
     let client_root = CertAndKey::self_signed(client_only_authority("clients"), DEFAULT_OPTIONS);
-    let leaf = client_root.issue(member(), DEFAULT_OPTIONS);
+    let leaf = client_root.issue(member_params(), DEFAULT_OPTIONS);
     forms.add(
         "by an authority for clients",
         CLIENT,
@@ -326,14 +328,14 @@ fn usages(forms: &mut Forms) {
         &[&client_root],
     );
     let intermediate = root.issue(client_only_authority("clients below"), DEFAULT_OPTIONS);
-    let leaf = intermediate.issue(member(), DEFAULT_OPTIONS);
+    let leaf = intermediate.issue(member_params(), DEFAULT_OPTIONS);
     forms.add(
         "by an intermediate for clients",
         CLIENT,
         &[&leaf, &intermediate],
         &[&root],
     );
-    let unknown = modified(member(), |params| {
+    let unknown = modified(member_params(), |params| {
         let mut extension =
             CustomExtension::from_oid_content(&[1, 3, 6, 1, 4, 1, 55555, 1], vec![5, 0]);
         extension.set_criticality(true);
@@ -349,22 +351,22 @@ fn usages(forms: &mut Forms) {
 
 /// An authority with name constraints.
 fn constrained_authority(name: &str, permitted: &[&str], excluded: &[&str]) -> CertificateParams {
-    let trees = |names: &[&str]| {
+    let subtrees = |names: &[&str]| {
         let names = names.iter();
         names
             .map(|name| GeneralSubtree::DnsName(name.to_string()))
             .collect()
     };
-    modified(authority(name), |params| {
+    modified(ca_params(name), |params| {
         params.name_constraints = Some(NameConstraints {
-            permitted_subtrees: trees(permitted),
-            excluded_subtrees: trees(excluded),
+            permitted_subtrees: subtrees(permitted),
+            excluded_subtrees: subtrees(excluded),
         });
     })
 }
 
-fn names(forms: &mut Forms) {
-    let root = CertAndKey::self_signed(authority("names"), DEFAULT_OPTIONS);
+fn add_name_cases(forms: &mut Forms) {
+    let root = CertAndKey::self_signed(ca_params("names"), DEFAULT_OPTIONS);
     for (name, expected, names) in [
         ("no name", CLIENT, &[][..]),
         ("another address", (true, false, false), &["192.0.2.1"]),
@@ -376,7 +378,7 @@ fn names(forms: &mut Forms) {
             &["elsewhere.invalid", "127.0.0.1"],
         ),
     ] {
-        let leaf = modified(member(), |params| {
+        let leaf = modified(member_params(), |params| {
             let names: Vec<String> = names.iter().map(ToString::to_string).collect();
             params.subject_alt_names = CertificateParams::new(names).unwrap().subject_alt_names;
         });
@@ -389,7 +391,7 @@ fn names(forms: &mut Forms) {
     }
     let leaf = || {
         let names = ["a.example".into(), "127.0.0.1".into()];
-        modified(member(), |params| {
+        modified(member_params(), |params| {
             params.subject_alt_names = CertificateParams::new(names).unwrap().subject_alt_names;
         })
     };
@@ -422,11 +424,11 @@ fn names(forms: &mut Forms) {
     }
 }
 
-fn chains(forms: &mut Forms) {
-    let root = CertAndKey::self_signed(authority("chains"), DEFAULT_OPTIONS);
-    let intermediate = root.issue(authority("below"), DEFAULT_OPTIONS);
-    let second_intermediate = intermediate.issue(authority("lowest"), DEFAULT_OPTIONS);
-    let leaf = intermediate.issue(member(), DEFAULT_OPTIONS);
+fn add_chain_cases(forms: &mut Forms) {
+    let root = CertAndKey::self_signed(ca_params("chains"), DEFAULT_OPTIONS);
+    let intermediate = root.issue(ca_params("below"), DEFAULT_OPTIONS);
+    let second_intermediate = intermediate.issue(ca_params("lowest"), DEFAULT_OPTIONS);
+    let leaf = intermediate.issue(member_params(), DEFAULT_OPTIONS);
     forms.add("an intermediate", BOTH, &[&leaf, &intermediate], &[&root]);
     forms.add("a missing intermediate", NEITHER, &[&leaf], &[&root]);
     forms.add(
@@ -435,7 +437,7 @@ fn chains(forms: &mut Forms) {
         &[&leaf, &intermediate, &root],
         &[&root],
     );
-    let deep_leaf = second_intermediate.issue(member(), DEFAULT_OPTIONS);
+    let deep_leaf = second_intermediate.issue(member_params(), DEFAULT_OPTIONS);
     forms.add(
         "two intermediates",
         BOTH,
@@ -455,31 +457,37 @@ fn chains(forms: &mut Forms) {
     forms.add(
         "version 1 by an intermediate",
         CLIENT,
-        &[&intermediate.issue(member(), version_1), &intermediate],
+        &[
+            &intermediate.issue(member_params(), version_1),
+            &intermediate,
+        ],
         &[&root],
     );
-    let version_1_intermediate = root.issue(named("below in version 1"), version_1);
-    let leaf = version_1_intermediate.issue(member(), DEFAULT_OPTIONS);
+    let version_1_intermediate =
+        root.issue(params_with_common_name("below in version 1"), version_1);
+    let leaf = version_1_intermediate.issue(member_params(), DEFAULT_OPTIONS);
     forms.add(
         "an intermediate in version 1",
         NEITHER,
         &[&leaf, &version_1_intermediate],
         &[&root],
     );
-    let no_authority = root.issue(
-        modified(member(), |params| set_common_name(params, "no authority")),
+    let non_ca = root.issue(
+        modified(member_params(), |params| {
+            set_common_name(params, "no authority")
+        }),
         DEFAULT_OPTIONS,
     );
-    let leaf = no_authority.issue(member(), DEFAULT_OPTIONS);
+    let leaf = non_ca.issue(member_params(), DEFAULT_OPTIONS);
     forms.add(
         "an intermediate that is no authority",
         NEITHER,
-        &[&leaf, &no_authority],
+        &[&leaf, &non_ca],
         &[&root],
     );
-    let middle = CertAndKey::self_signed(authority("top"), DEFAULT_OPTIONS)
-        .issue(authority("middle"), DEFAULT_OPTIONS);
-    let leaf = middle.issue(member(), DEFAULT_OPTIONS);
+    let middle = CertAndKey::self_signed(ca_params("top"), DEFAULT_OPTIONS)
+        .issue(ca_params("middle"), DEFAULT_OPTIONS);
+    let leaf = middle.issue(member_params(), DEFAULT_OPTIONS);
     forms.add(
         "a trusted intermediate without its authority",
         BOTH,
@@ -488,7 +496,7 @@ fn chains(forms: &mut Forms) {
     );
 
     let zero_path_length = |name| {
-        modified(authority(name), |params| {
+        modified(ca_params(name), |params| {
             params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         })
     };
@@ -496,11 +504,11 @@ fn chains(forms: &mut Forms) {
     forms.add(
         "an authority for no others",
         BOTH,
-        &[&constrained_root.issue(member(), DEFAULT_OPTIONS)],
+        &[&constrained_root.issue(member_params(), DEFAULT_OPTIONS)],
         &[&constrained_root],
     );
-    let too_deep = constrained_root.issue(authority("too low"), DEFAULT_OPTIONS);
-    let leaf = too_deep.issue(member(), DEFAULT_OPTIONS);
+    let too_deep = constrained_root.issue(ca_params("too low"), DEFAULT_OPTIONS);
+    let leaf = too_deep.issue(member_params(), DEFAULT_OPTIONS);
     forms.add(
         "an authority below one for no others",
         NEITHER,
@@ -508,8 +516,8 @@ fn chains(forms: &mut Forms) {
         &[&constrained_root],
     );
     let constrained_intermediate = root.issue(zero_path_length("last below"), DEFAULT_OPTIONS);
-    let too_deep = constrained_intermediate.issue(authority("too low below"), DEFAULT_OPTIONS);
-    let leaf = too_deep.issue(member(), DEFAULT_OPTIONS);
+    let too_deep = constrained_intermediate.issue(ca_params("too low below"), DEFAULT_OPTIONS);
+    let leaf = too_deep.issue(member_params(), DEFAULT_OPTIONS);
     let chain = [&leaf, &too_deep, &constrained_intermediate];
     forms.add(
         "an authority below an intermediate for no others",

@@ -1,11 +1,11 @@
-//! Forms that have expired, are not valid yet, or are revoked.
+//! Certificate variants that have expired, are not yet valid, or are revoked.
 
 use rcgen::{CertificateParams, date_time_ymd};
 
 use super::{
-    BOTH, Forms, NEITHER, REVOKED, SERVER, authority,
+    BOTH, Forms, NEITHER, REVOKED, SERVER, ca_params,
     make::{CertAndKey, DEFAULT_OPTIONS},
-    member, modified, set_common_name,
+    member_params, modified, set_common_name,
 };
 
 pub(super) fn add(forms: &mut Forms) {
@@ -14,20 +14,20 @@ pub(super) fn add(forms: &mut Forms) {
             params.not_after = date_time_ymd(2020, 1, 1)
         })
     };
-    let root = CertAndKey::self_signed(authority("dates"), DEFAULT_OPTIONS);
+    let root = CertAndKey::self_signed(ca_params("dates"), DEFAULT_OPTIONS);
     forms.add(
         "expired",
         NEITHER,
-        &[&root.issue(expired(member()), DEFAULT_OPTIONS)],
+        &[&root.issue(expired(member_params()), DEFAULT_OPTIONS)],
         &[&root],
     );
-    let future = modified(member(), |params| {
+    let not_yet_valid = modified(member_params(), |params| {
         params.not_before = date_time_ymd(4000, 1, 1)
     });
     forms.add(
         "not valid yet",
         NEITHER,
-        &[&root.issue(future, DEFAULT_OPTIONS)],
+        &[&root.issue(not_yet_valid, DEFAULT_OPTIONS)],
         &[&root],
     );
     for year in [1, 1969] {
@@ -36,34 +36,34 @@ pub(super) fn add(forms: &mut Forms) {
                 params.not_before = date_time_ymd(year, 1, 1)
             })
         };
-        let ancient = CertAndKey::self_signed(
-            valid_since(authority(&format!("since {year}"))),
+        let old_root = CertAndKey::self_signed(
+            valid_since(ca_params(&format!("since {year}"))),
             DEFAULT_OPTIONS,
         );
-        let leaf = ancient.issue(valid_since(member()), DEFAULT_OPTIONS);
+        let leaf = old_root.issue(valid_since(member_params()), DEFAULT_OPTIONS);
         forms.add(
             format!("valid since the year {year}"),
             BOTH,
             &[&leaf],
-            &[&ancient],
+            &[&old_root],
         );
     }
-    let expired_root = CertAndKey::self_signed(expired(authority("expired")), DEFAULT_OPTIONS);
+    let expired_root = CertAndKey::self_signed(expired(ca_params("expired")), DEFAULT_OPTIONS);
     forms.add(
         "an expired authority",
         NEITHER,
-        &[&expired_root.issue(member(), DEFAULT_OPTIONS)],
+        &[&expired_root.issue(member_params(), DEFAULT_OPTIONS)],
         &[&expired_root],
     );
-    let expired_intermediate = root.issue(expired(authority("expired below")), DEFAULT_OPTIONS);
-    let leaf = expired_intermediate.issue(member(), DEFAULT_OPTIONS);
+    let expired_intermediate = root.issue(expired(ca_params("expired below")), DEFAULT_OPTIONS);
+    let leaf = expired_intermediate.issue(member_params(), DEFAULT_OPTIONS);
     forms.add(
         "an expired intermediate",
         NEITHER,
         &[&leaf, &expired_intermediate],
         &[&root],
     );
-    let self_signed = expired(modified(member(), |params| {
+    let self_signed = expired(modified(member_params(), |params| {
         set_common_name(params, "expired lone")
     }));
     let self_signed = CertAndKey::self_signed(self_signed, DEFAULT_OPTIONS);
@@ -79,15 +79,15 @@ pub(super) fn add(forms: &mut Forms) {
             params.serial_number = Some(vec![REVOKED].into());
         })
     };
-    // etcd checks the list for clients only.
+    // etcd checks the CRL only for client certificates.
     forms.add(
         "revoked",
         SERVER,
-        &[&root.issue(revoked(member()), DEFAULT_OPTIONS)],
+        &[&root.issue(revoked(member_params()), DEFAULT_OPTIONS)],
         &[&root],
     );
-    let intermediate = root.issue(revoked(authority("revoked below")), DEFAULT_OPTIONS);
-    let leaf = intermediate.issue(member(), DEFAULT_OPTIONS);
+    let intermediate = root.issue(revoked(ca_params("revoked below")), DEFAULT_OPTIONS);
+    let leaf = intermediate.issue(member_params(), DEFAULT_OPTIONS);
     forms.add(
         "a revoked intermediate",
         SERVER,

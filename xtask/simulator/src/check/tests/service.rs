@@ -12,23 +12,25 @@ const HUNG_DISK: Fault = Fault::HungDisk { writes: false };
 
 /// Sets up a history with `fault` instead of the hung disk, and then applies `change`.
 fn with_fault(fault: Fault, change: impl FnOnce(&mut History)) -> impl FnOnce(&mut History) {
-    move |h| {
-        h.formed_at = Some(secs(2));
-        h.machines.push((secs(0), vec![0, 1, 2]));
-        h.starts.extend([0, 1, 2].map(|member| (secs(0), member)));
-        h.add_fault(fault, &[0], 20, 50);
-        change(h);
+    move |history| {
+        history.formed_at = Some(secs(2));
+        history.machines.push((secs(0), vec![0, 1, 2]));
+        history
+            .starts
+            .extend([0, 1, 2].map(|member| (secs(0), member)));
+        history.add_fault(fault, &[0], 20, 50);
+        change(history);
     }
 }
 
 /// Sets up a history with the hung disk, and then applies two changes.
-fn with_both(
+fn with_hung_disk(
     first: impl FnOnce(&mut History),
     second: impl FnOnce(&mut History),
 ) -> impl FnOnce(&mut History) {
-    with_fault(HUNG_DISK, |h| {
-        first(h);
-        second(h);
+    with_fault(HUNG_DISK, |history| {
+        first(history);
+        second(history);
     })
 }
 
@@ -40,7 +42,11 @@ fn failed_attempts(member: usize, from: u64, to: u64) -> impl FnOnce(&mut Histor
         method: PutRequest::PATH,
         error: ServerError::Timeout,
     };
-    move |h| h.retried_requests.push((from..=to).map(attempt).collect())
+    move |history| {
+        history
+            .retried_requests
+            .push((from..=to).map(attempt).collect())
+    }
 }
 
 fn elect(history: &mut History, at: u64, member: usize) {
@@ -54,8 +60,8 @@ fn elect(history: &mut History, at: u64, member: usize) {
 
 #[test]
 fn a_healthy_member_serves_after_three_election_timeouts() {
-    accepts(with_fault(HUNG_DISK, failed_attempts(1, 21, 24)));
-    accepts(with_fault(HUNG_DISK, failed_attempts(0, 21, 40)));
+    assert_accepted(with_fault(HUNG_DISK, failed_attempts(1, 21, 24)));
+    assert_accepted(with_fault(HUNG_DISK, failed_attempts(0, 21, 40)));
     for fault in [
         HUNG_DISK,
         Fault::FullDisk,
@@ -63,93 +69,97 @@ fn a_healthy_member_serves_after_three_election_timeouts() {
         Fault::Cut,
         Fault::Pause,
     ] {
-        rejects("not served", with_fault(fault, failed_attempts(1, 21, 25)));
+        assert_violation("not served", with_fault(fault, failed_attempts(1, 21, 25)));
     }
 }
 
 #[test]
 fn service_is_not_required_without_a_healthy_majority() {
     let with_second_fault = |fault, from, to| {
-        with_both(failed_attempts(1, 21, 25), move |h| {
-            h.add_fault(fault, &[2], from, to)
+        with_hung_disk(failed_attempts(1, 21, 25), move |history| {
+            history.add_fault(fault, &[2], from, to)
         })
     };
-    accepts(with_second_fault(Fault::Kill, 15, 40));
+    assert_accepted(with_second_fault(Fault::Kill, 15, 40));
     // The member is still recovering.
-    accepts(with_second_fault(Fault::Kill, 13, 14));
-    rejects("not served", with_second_fault(Fault::Kill, 1, 9));
-    rejects(
+    assert_accepted(with_second_fault(Fault::Kill, 13, 14));
+    assert_violation("not served", with_second_fault(Fault::Kill, 1, 9));
+    assert_violation(
         "not served",
         with_second_fault(Fault::Clock { seconds: 9 }, 15, 40),
     );
-    accepts(with_both(failed_attempts(1, 21, 25), |h| {
-        h.starts.push((secs(15), 2))
+    assert_accepted(with_hung_disk(failed_attempts(1, 21, 25), |history| {
+        history.starts.push((secs(15), 2))
     }));
-    accepts(with_both(failed_attempts(1, 21, 25), |h| {
-        h.formed_at = Some(secs(30))
+    assert_accepted(with_hung_disk(failed_attempts(1, 21, 25), |history| {
+        history.formed_at = Some(secs(30))
     }));
-    accepts(with_fault(Fault::Learner, failed_attempts(1, 21, 40)));
+    assert_accepted(with_fault(Fault::Learner, failed_attempts(1, 21, 40)));
 }
 
 #[test]
 fn service_is_not_required_under_a_leader_with_flaky_links() {
-    accepts(with_fault(Fault::Deaf, failed_attempts(1, 21, 40)));
-    accepts(with_fault(Fault::Cut, failed_attempts(1, 51, 58)));
-    rejects(
+    assert_accepted(with_fault(Fault::Deaf, failed_attempts(1, 21, 40)));
+    assert_accepted(with_fault(Fault::Cut, failed_attempts(1, 51, 58)));
+    assert_violation(
         "not served",
-        with_fault(Fault::Deaf, |h| {
-            elect(h, 22, 1);
-            failed_attempts(1, 21, 40)(h);
+        with_fault(Fault::Deaf, |history| {
+            elect(history, 22, 1);
+            failed_attempts(1, 21, 40)(history);
         }),
     );
 }
 
 #[test]
 fn a_new_fault_or_a_lost_election_restarts_the_time_limit() {
-    let campaign = |h: &mut History| h.election_events.push((secs(22), 2));
-    accepts(with_both(failed_attempts(1, 21, 25), campaign));
-    rejects(
+    let campaign = |history: &mut History| history.election_events.push((secs(22), 2));
+    assert_accepted(with_hung_disk(failed_attempts(1, 21, 25), campaign));
+    assert_violation(
         "not served",
-        with_both(failed_attempts(1, 21, 26), campaign),
+        with_hung_disk(failed_attempts(1, 21, 26), campaign),
     );
-    accepts(with_both(failed_attempts(1, 21, 25), |h| {
-        h.add_fault(Fault::Kill, &[0], 23, 50)
+    assert_accepted(with_hung_disk(failed_attempts(1, 21, 25), |history| {
+        history.add_fault(Fault::Kill, &[0], 23, 50)
     }));
     // The first election is won, and the second campaign is not by a healthy member.
-    rejects(
+    assert_violation(
         "not served",
-        with_both(failed_attempts(1, 21, 25), |h| {
-            h.election_events.push((secs(22), 1));
-            elect(h, 22, 2);
+        with_hung_disk(failed_attempts(1, 21, 25), |history| {
+            history.election_events.push((secs(22), 1));
+            elect(history, 22, 2);
         }),
     );
-    rejects(
+    assert_violation(
         "not served",
-        with_both(failed_attempts(1, 21, 25), |h| {
-            h.election_events.push((secs(22), 0))
+        with_hung_disk(failed_attempts(1, 21, 25), |history| {
+            history.election_events.push((secs(22), 0))
         }),
     );
 }
 
 #[test]
 fn elections_with_pre_vote_must_not_fail_indefinitely() {
-    let campaigns = |h: &mut History| h.election_events.extend((22..45).map(|at| (secs(at), 2)));
-    accepts(with_both(failed_attempts(1, 21, 32), campaigns));
-    rejects(
+    let campaigns = |history: &mut History| {
+        history
+            .election_events
+            .extend((22..45).map(|at| (secs(at), 2)))
+    };
+    assert_accepted(with_hung_disk(failed_attempts(1, 21, 32), campaigns));
+    assert_violation(
         "not served",
-        with_both(failed_attempts(1, 21, 40), campaigns),
+        with_hung_disk(failed_attempts(1, 21, 40), campaigns),
     );
-    accepts(with_both(failed_attempts(1, 21, 40), |h| {
-        h.settings.flags.push("--pre-vote=false".into());
-        campaigns(h);
+    assert_accepted(with_hung_disk(failed_attempts(1, 21, 40), |history| {
+        history.settings.flags.push("--pre-vote=false".into());
+        campaigns(history);
     }));
 }
 
 #[test]
 fn a_ready_member_must_respond() {
     let false_ready_probes = |seconds: &'static [u64], successful_second: u64| {
-        move |h: &mut History| {
-            h.probes.extend(seconds.iter().map(|at| Probe {
+        move |history: &mut History| {
+            history.probes.extend(seconds.iter().map(|at| Probe {
                 member: 0,
                 time: secs(*at)..secs(*at) + Duration::from_millis(500),
                 is_ready: Some(true),
@@ -158,25 +168,25 @@ fn a_ready_member_must_respond() {
         }
     };
     let five_seconds = &[21, 22, 23, 24, 25];
-    rejects(
+    assert_violation(
         "ready member",
         with_fault(HUNG_DISK, false_ready_probes(five_seconds, 0)),
     );
-    rejects(
+    assert_violation(
         "ready member",
         with_fault(Fault::FullDisk, false_ready_probes(five_seconds, 0)),
     );
-    accepts(with_fault(HUNG_DISK, false_ready_probes(five_seconds, 23)));
-    accepts(with_fault(HUNG_DISK, false_ready_probes(&[21, 25], 0)));
-    accepts(with_fault(Fault::Cut, false_ready_probes(five_seconds, 0)));
+    assert_accepted(with_fault(HUNG_DISK, false_ready_probes(five_seconds, 23)));
+    assert_accepted(with_fault(HUNG_DISK, false_ready_probes(&[21, 25], 0)));
+    assert_accepted(with_fault(Fault::Cut, false_ready_probes(five_seconds, 0)));
 }
 
 #[test]
 fn a_watch_must_make_progress_or_close() {
     // The cluster applies revision 5 at second 25.
     let watch = |arrival: Option<u64>, end| {
-        move |h: &mut History| {
-            h.record_apply(25, Request::Put(put(5)));
+        move |history: &mut History| {
+            history.record_apply(25, Request::Put(put(5)));
             let event = Event {
                 kv: Some(kv(5)),
                 ..Default::default()
@@ -185,7 +195,7 @@ fn a_watch_must_make_progress_or_close() {
                 events: vec![event],
                 ..Default::default()
             };
-            h.watches.push(Watch {
+            history.watches.push(Watch {
                 member: 0,
                 time: secs(15)..secs(end),
                 request: request::watch("key", "", 5),
@@ -193,19 +203,19 @@ fn a_watch_must_make_progress_or_close() {
             });
         }
     };
-    accepts(with_fault(HUNG_DISK, watch(Some(34), 55)));
-    rejects("silent", with_fault(HUNG_DISK, watch(None, 39)));
-    accepts(with_fault(Fault::FullDisk, watch(None, 28)));
-    rejects("silent", with_fault(Fault::FullDisk, watch(None, 29)));
-    rejects("silent", with_fault(Fault::FullDisk, watch(Some(51), 55)));
-    accepts(with_fault(Fault::Pause, watch(Some(51), 55)));
+    assert_accepted(with_fault(HUNG_DISK, watch(Some(34), 55)));
+    assert_violation("silent", with_fault(HUNG_DISK, watch(None, 39)));
+    assert_accepted(with_fault(Fault::FullDisk, watch(None, 28)));
+    assert_violation("silent", with_fault(Fault::FullDisk, watch(None, 29)));
+    assert_violation("silent", with_fault(Fault::FullDisk, watch(Some(51), 55)));
+    assert_accepted(with_fault(Fault::Pause, watch(Some(51), 55)));
 }
 
 /// Grants a second lease, with an 8 s TTL, at second 18, and revokes it at `revoked_at`.
 fn lease_until(revoked_at: u64) -> impl Fn(&mut History) + Copy {
-    move |h| {
-        h.record_apply(18, Request::LeaseGrant(LeaseGrantRequest { id: 8, ttl: 8 }));
-        h.record_apply(
+    move |history| {
+        history.record_apply(18, Request::LeaseGrant(LeaseGrantRequest { id: 8, ttl: 8 }));
+        history.record_apply(
             revoked_at,
             Request::LeaseRevoke(LeaseRevokeRequest { id: 8 }),
         );
@@ -214,25 +224,28 @@ fn lease_until(revoked_at: u64) -> impl Fn(&mut History) + Copy {
 
 #[test]
 fn a_renewed_lease_must_not_expire() {
-    let renewed_until = |at| move |h: &mut History| h.renewed_leases.push((8, secs(at)));
-    rejects(
+    let renewed_until =
+        |at| move |history: &mut History| history.renewed_leases.push((8, secs(at)));
+    assert_violation(
         "renewed lease",
-        with_both(lease_until(27), renewed_until(30)),
+        with_hung_disk(lease_until(27), renewed_until(30)),
     );
-    accepts(with_both(lease_until(27), renewed_until(19)));
-    accepts(with_both(lease_until(27), |h| {
-        renewed_until(30)(h);
-        h.add_fault(Fault::Kill, &[1], 22, 23);
+    assert_accepted(with_hung_disk(lease_until(27), renewed_until(19)));
+    assert_accepted(with_hung_disk(lease_until(27), |history| {
+        renewed_until(30)(history);
+        history.add_fault(Fault::Kill, &[1], 22, 23);
     }));
 }
 
 #[test]
 fn an_abandoned_lease_must_expire() {
-    accepts(with_fault(HUNG_DISK, lease_until(30)));
-    rejects("abandoned", with_fault(HUNG_DISK, lease_until(40)));
-    accepts(with_both(lease_until(40), |h| elect(h, 30, 1)));
-    accepts(with_both(lease_until(40), |h| {
-        h.record_rpc(
+    assert_accepted(with_fault(HUNG_DISK, lease_until(30)));
+    assert_violation("abandoned", with_fault(HUNG_DISK, lease_until(40)));
+    assert_accepted(with_hung_disk(lease_until(40), |history| {
+        elect(history, 30, 1)
+    }));
+    assert_accepted(with_hung_disk(lease_until(40), |history| {
+        history.record_rpc(
             19,
             LeaseKeepAliveRequest { id: 8 },
             Err(ServerError::Timeout),
@@ -243,17 +256,18 @@ fn an_abandoned_lease_must_expire() {
 #[test]
 fn a_member_that_cannot_save_a_snapshot_rejects_puts() {
     let put_at = |at, entries: i64, disk| {
-        with_fault(Fault::FullDisk, move |h| {
-            h.settings.flags.push("--snapshot-count=2".into());
-            h.faults[0].1.disk = disk;
-            (5..5 + entries).for_each(|revision| h.record_apply(22, Request::Put(put(revision))));
-            h.record_apply(at, Request::Put(put(5 + entries)));
-            h.acknowledge(at, put(5 + entries), 5 + entries);
+        with_fault(Fault::FullDisk, move |history| {
+            history.settings.flags.push("--snapshot-count=2".into());
+            history.faults[0].1.disk = disk;
+            (5..5 + entries)
+                .for_each(|revision| history.record_apply(22, Request::Put(put(revision))));
+            history.record_apply(at, Request::Put(put(5 + entries)));
+            history.acknowledge(at, put(5 + entries), 5 + entries);
         })
     };
-    rejects("without snapshots", put_at(35, 3, Some(Volume::Data)));
-    accepts(put_at(35, 3, Some(Volume::Log)));
-    accepts(put_at(35, 2, None));
-    accepts(put_at(30, 3, None));
-    accepts(put_at(51, 3, None));
+    assert_violation("without snapshots", put_at(35, 3, Some(Volume::Data)));
+    assert_accepted(put_at(35, 3, Some(Volume::Log)));
+    assert_accepted(put_at(35, 2, None));
+    assert_accepted(put_at(30, 3, None));
+    assert_accepted(put_at(51, 3, None));
 }

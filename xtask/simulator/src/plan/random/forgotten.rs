@@ -11,13 +11,14 @@ const ESTABLISHED_MS: u64 = 16_000;
 const POWERED_ON_MS: u64 = 25_000;
 
 impl PlanBuilder {
-    /// Adds the machine, and restarts the member while it runs. The caller adds clients that write from the start.
+    /// Adds the forgotten machine, and restarts the member while that machine runs. The caller adds clients that write
+    /// from the start.
     pub(super) fn forgotten_machine(&mut self) -> usize {
-        self.add_strike(ESTABLISHED_MS, POWERED_ON_MS, on_leader(Fault::Forgotten));
+        self.add_fault_step(ESTABLISHED_MS, POWERED_ON_MS, on_leader(Fault::Forgotten));
         for _ in 0..self.choose(&[0, 2, 5]) {
             let at_ms = ESTABLISHED_MS + self.rng.random_range(POWERED_ON_MS / 3..POWERED_ON_MS);
             let restart = on_leader(self.choose(&[Fault::Kill, Fault::PowerLoss, Fault::Stop]));
-            self.add_strike(at_ms, 100, restart);
+            self.add_fault_step(at_ms, 100, restart);
         }
         if self.rng.random_ratio(3, 4) {
             // After its first snapshot, the member no longer watches for unknown peers.

@@ -103,7 +103,7 @@ impl PlanBuilder {
                 ..on_leader(self.choose(&DATA_LOSS_FAULTS))
             };
             let for_ms = self.random_duration_ms() / 4;
-            self.add_strike(at_ms, for_ms, loss);
+            self.add_fault_step(at_ms, for_ms, loss);
             for _ in 0..self.choose(&[0, 1, 2, 4]) {
                 let cue = self.choose(
                     &[
@@ -114,7 +114,7 @@ impl PlanBuilder {
                     ]
                     .concat(),
                 );
-                let strike = Strike {
+                let planned_fault = Strike {
                     fault: self.choose(&kinds),
                     cue: Some((cue.into(), self.choose(&[0, 0, 0, 2, 20]))),
                     first: self.choose(&[0, 0, 0, 1, 2]),
@@ -123,15 +123,15 @@ impl PlanBuilder {
                 };
                 let delay_ms = self.random_duration_ms() / 2;
                 let for_ms = self.random_duration_ms() / 2;
-                self.add_strike(at_ms + delay_ms, for_ms, strike);
+                self.add_fault_step(at_ms + delay_ms, for_ms, planned_fault);
             }
         }
     }
 
     /// The cluster grows the way kubeadm builds it, so the first member's flags list only itself.
     fn grown_cluster(&mut self) -> usize {
-        self.add_strike(3000, 0, on_leader(Fault::Learner));
-        self.add_strike(14_000, 0, on_leader(Fault::Learner));
+        self.add_fault_step(3000, 0, on_leader(Fault::Learner));
+        self.add_fault_step(14_000, 0, on_leader(Fault::Learner));
         self.add_data_losses(25_000, 1);
         1
     }
@@ -145,9 +145,9 @@ impl PlanBuilder {
         };
         let loss = self.choose(&[Fault::Wipe, Fault::Wipe, Fault::Damage(Part::Log)]);
         self.add_client_during(SETTLED_MS, 2000, Task::Errand { writes: true }, 5);
-        self.add_strike(SETTLED_MS, 2500, on_follower(1, Fault::Cut));
-        self.add_strike(SETTLED_MS + 2300, 0, on_follower(2, loss));
-        self.add_strike(SETTLED_MS + 2400, 12_000, on_leader(Fault::Cut));
+        self.add_fault_step(SETTLED_MS, 2500, on_follower(1, Fault::Cut));
+        self.add_fault_step(SETTLED_MS + 2300, 0, on_follower(2, loss));
+        self.add_fault_step(SETTLED_MS + 2400, 12_000, on_leader(Fault::Cut));
         3
     }
 }

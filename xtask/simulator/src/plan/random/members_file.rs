@@ -62,7 +62,7 @@ impl Plan {
 }
 
 impl PlanBuilder {
-    /// Like the next three, adds the steps of a scenario and returns the initial size of the cluster.
+    /// Adds the steps of a scenario and returns the initial size of the cluster, as do the next three methods.
     fn edits_and_losses(&mut self) -> usize {
         match self.rng.random_range(0..6) {
             0 => self.add_random_fault(0, &[]),
@@ -74,8 +74,8 @@ impl PlanBuilder {
             let at_ms = 5000 + self.random_start_ms() * 4 / 5;
             self.add_edit(at_ms);
             for _ in 0..self.choose(&[0, 1, 1, 2]) {
-                let later_ms = at_ms + self.random_duration_ms();
-                self.add_random_fault(later_ms, &SCALING_CUES);
+                let fault_at_ms = at_ms + self.random_duration_ms();
+                self.add_random_fault(fault_at_ms, &SCALING_CUES);
             }
         }
         for _ in 0..self.choose(&[0, 1, 1, 2]) {
@@ -90,7 +90,7 @@ impl PlanBuilder {
                 ..on_leader(fault)
             };
             let at_ms = self.rng.random_range(6000..RUN_DURATION_MS - 10_000);
-            self.add_strike(at_ms, 0, loss);
+            self.add_fault_step(at_ms, 0, loss);
             self.add_random_fault(at_ms, &SCALING_CUES);
         }
         if self.rng.random_ratio(1, 3) {
@@ -101,7 +101,7 @@ impl PlanBuilder {
                 ..on_leader(Fault::Clone)
             };
             let at_ms = self.random_start_ms();
-            self.add_strike(at_ms, 10_000, clones);
+            self.add_fault_step(at_ms, 10_000, clones);
         }
         self.choose(&[1, 2, 3, 3, 3, 5])
     }
@@ -117,7 +117,7 @@ impl PlanBuilder {
             (1, 2, 0),
             (3, 3, 1),
         ]);
-        self.add_strike(0, 25_000, on_leader(Fault::Reattach { size, replaced }));
+        self.add_fault_step(0, 25_000, on_leader(Fault::Reattach { size, replaced }));
         for _ in 0..self.rng.random_range(2..6) {
             let at_ms = self.rng.random_range(12_000..30_000);
             self.add_random_fault(at_ms, &[]);
@@ -126,7 +126,7 @@ impl PlanBuilder {
             members: self.choose(&[1, 5]),
             ..on_leader(self.choose(&[Fault::Pause, Fault::Split]))
         };
-        self.add_strike(18_000, 12_000, stall);
+        self.add_fault_step(18_000, 12_000, stall);
         members
     }
 
@@ -136,12 +136,12 @@ impl PlanBuilder {
             ..on_leader(Fault::Rollback)
         };
         let unreachable_ms = self.choose(&[0, 3000, 15_000]);
-        self.add_strike(0, unreachable_ms, rollback);
+        self.add_fault_step(0, unreachable_ms, rollback);
         self.choose(&[1, 1, 1, 2, 3, 5])
     }
 
     fn stray_server(&mut self) -> usize {
-        self.add_strike(0, 12_000, on_leader(Fault::Stray));
+        self.add_fault_step(0, 12_000, on_leader(Fault::Stray));
         for _ in 0..self.rng.random_range(0..4) {
             let at_ms = self.rng.random_range(12_000..40_000);
             self.add_random_fault(at_ms, &[]);
@@ -169,18 +169,18 @@ impl PlanBuilder {
             Listing::Members(set)
         };
         let delay_ms = self.choose(&[0, 2000, 8000, 25_000]);
-        self.add_strike(at_ms, delay_ms, on_leader(Fault::Edit(listing)));
+        self.add_fault_step(at_ms, delay_ms, on_leader(Fault::Edit(listing)));
     }
 
     fn add_random_fault(&mut self, at_ms: u64, cues: &[&str]) {
         let is_cued = !cues.is_empty() && self.rng.random_ratio(2, 3);
-        let strike = Strike {
+        let planned_fault = Strike {
             cue: self.cue_if(is_cued, cues),
             first: self.choose(&[0, 0, 0, 1, 2, 4]),
             members: self.choose(&[1, 1, 1, 2, 5]),
             ..on_leader(self.choose(&FAULTS))
         };
         let for_ms = self.choose(&[100, 100, 3000, 15_000]);
-        self.add_strike(at_ms, for_ms, strike);
+        self.add_fault_step(at_ms, for_ms, planned_fault);
     }
 }

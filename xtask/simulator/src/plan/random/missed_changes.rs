@@ -21,10 +21,10 @@ impl PlanBuilder {
             first: 1,
             ..on_leader(Fault::Kill)
         };
-        self.add_strike(DOWN_AT_MS, RESTART_AT_MS - DOWN_AT_MS, kill_follower);
-        self.add_strike(DOWN_AT_MS + 1000, 100, on_leader(Fault::Learner));
+        self.add_fault_step(DOWN_AT_MS, RESTART_AT_MS - DOWN_AT_MS, kill_follower);
+        self.add_fault_step(DOWN_AT_MS + 1000, 100, on_leader(Fault::Learner));
         let change = self.choose(&[Fault::Learner, Fault::Add, Fault::Remove, Fault::Update]);
-        self.add_strike(DOWN_AT_MS + 9000, 100, on_leader(change));
+        self.add_fault_step(DOWN_AT_MS + 9000, 100, on_leader(change));
         // These entries follow the changes, and fill most of the pages of that write.
         self.add_client_during(RESTART_AT_MS - 8000, 2000, Task::Keys { bytes: 3000 }, 40);
 
@@ -32,14 +32,14 @@ impl PlanBuilder {
             cue: Some((PARTIAL_WAL_WRITE.into(), 0)),
             ..on_leader(self.choose(&[Fault::Kill, Fault::Kill, Fault::PowerLoss]))
         };
-        self.add_strike(RESTART_AT_MS - 1, 100, crash);
+        self.add_fault_step(RESTART_AT_MS - 1, 100, crash);
         // The member restarts next to a minority or a majority.
         let partition = Strike {
             cue: Some((PARTIAL_WAL_WRITE.into(), 2)),
             members: self.choose(&[1, 2, 3]),
             ..on_leader(Fault::Cut)
         };
-        self.add_strike(RESTART_AT_MS - 1, 6000, partition);
+        self.add_fault_step(RESTART_AT_MS - 1, 6000, partition);
         for _ in 0..4 {
             let start_ms = RESTART_AT_MS + 2000;
             let keys = Task::Keys { bytes: 200 };

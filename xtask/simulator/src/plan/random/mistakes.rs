@@ -36,22 +36,22 @@ impl Plan {
     /// Generates the plan for a seed, with operator mistakes.
     pub fn mistakes_from_seed(seed: u64) -> Plan {
         let mut builder = PlanBuilder::new(seed);
-        let is_forgotten = builder.rng.random_ratio(1, 15);
+        let has_forgotten_machine = builder.rng.random_ratio(1, 15);
         let (members, first_ms) = match builder.choose(&[1, 3, 3, 3, 5]) {
-            _ if is_forgotten => (builder.forgotten_machine(), 17_000),
+            _ if has_forgotten_machine => (builder.forgotten_machine(), 17_000),
             1 => {
-                builder.add_strike(3000, 0, on_leader(Fault::Learner));
-                builder.add_strike(10_000, 0, on_leader(Fault::Learner));
+                builder.add_fault_step(3000, 0, on_leader(Fault::Learner));
+                builder.add_fault_step(10_000, 0, on_leader(Fault::Learner));
                 (1, 17_000)
             }
             members => (members, 7000),
         };
         builder.add_client_during(0, first_ms + MISTAKE_WINDOW_MS + 12_000, Task::Witness, 100);
-        if !is_forgotten && builder.rng.random_ratio(1, 20) {
+        if !has_forgotten_machine && builder.rng.random_ratio(1, 20) {
             // One follower heals twice.
             for at_ms in [first_ms, first_ms + MISTAKE_WINDOW_MS] {
                 let corruption = on_leader(Fault::Damage(Part::AllPages));
-                builder.add_strike(
+                builder.add_fault_step(
                     at_ms,
                     0,
                     Strike {
@@ -60,7 +60,7 @@ impl Plan {
                     },
                 );
             }
-        } else if !is_forgotten {
+        } else if !has_forgotten_machine {
             builder.add_mistakes(first_ms);
         }
         let mut plan = builder.finish(seed, members);
@@ -93,21 +93,21 @@ impl PlanBuilder {
                 Fault::Rollout => 5,
                 _ => self.choose(&[1, 1, 1, 2, 2, 3]),
             };
-            let mistake = self.random_strike(fault, members);
+            let mistake = self.with_random_target(fault, members);
             let for_ms = self.choose(&[500, 4000, 9000]);
-            self.add_strike(at_ms, for_ms, mistake);
+            self.add_fault_step(at_ms, for_ms, mistake);
             // Often, another member is unavailable at the same time.
             for _ in 0..self.choose(&[0, 1, 1, 2]) {
                 let fault = self.choose(&[Fault::Kill, Fault::Kill, Fault::PowerLoss, Fault::Cut]);
                 let members = self.choose(&[1, 1, 2, 5]);
-                let outage = self.random_strike(fault, members);
+                let outage = self.with_random_target(fault, members);
                 let for_ms = self.choose(&[100, 3000, 8000]);
-                self.add_strike(at_ms, for_ms, outage);
+                self.add_fault_step(at_ms, for_ms, outage);
             }
         }
     }
 
-    fn random_strike(&mut self, fault: Fault, members: usize) -> Strike {
+    fn with_random_target(&mut self, fault: Fault, members: usize) -> Strike {
         let cue = (self.choose(&HEALING_CUES).into(), self.choose(&[0, 2, 20]));
         Strike {
             fault,

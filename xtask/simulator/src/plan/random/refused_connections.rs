@@ -15,41 +15,42 @@ impl PlanBuilder {
     /// One fault at a time, during which clients renew leases at all members. In a third of the plans, further faults
     /// overlap with these.
     pub(super) fn refused_connections(&mut self) -> usize {
-        let [among, both, inbound, outbound] = [Among, Both, Inbound, Outbound].map(Fault::Reject);
+        let [reject_among, reject_both, reject_inbound, reject_outbound] =
+            [Among, Both, Inbound, Outbound].map(Fault::Reject);
         let kinds = [
             Fault::Kill,
-            both,
-            both,
-            both,
-            among,
-            among,
-            inbound,
-            outbound,
+            reject_both,
+            reject_both,
+            reject_both,
+            reject_among,
+            reject_among,
+            reject_inbound,
+            reject_outbound,
         ];
         if self.choose(&[true, true, true, false]) {
             // With the longest permitted interval, a deposed leader trusts its last confirmation for longest.
             self.flags.push("--heartbeat-interval=200");
         }
         for at_ms in (INTERVAL_MS..RUN_DURATION_MS - MAX_FAULT_MS).step_by(INTERVAL_MS as usize) {
-            let strike = Strike {
+            let planned_fault = Strike {
                 first: self.choose(&[0, 0, 0, 1]),
                 ..on_leader(self.choose(&kinds))
             };
             let for_ms = self.choose(&[15, 150, 1000, 1000, 2000]);
-            self.add_strike(at_ms, for_ms, strike);
+            self.add_fault_step(at_ms, for_ms, planned_fault);
             // Half of the leases are granted just before the fault, and half just after it. Many are needed, because a
             // lease is only at risk if the deposed leader renews it last, and well after the new leader did.
             self.add_client_during(at_ms - 150, 250, Task::RoamingLease, 100);
         }
         if self.rng.random_ratio(1, 3) {
             self.add_default_steps();
-            let others = [
+            let other_kinds = [
                 Fault::Reset,
                 Fault::MoveLeader,
                 self.random_fault(),
                 self.random_fault(),
             ];
-            self.add_faults(15, &[&kinds[..], &others].concat(), &ELECTION_CUES);
+            self.add_faults(15, &[&kinds[..], &other_kinds].concat(), &ELECTION_CUES);
         } else {
             for _ in 0..4 {
                 self.add_client(Task::Keys { bytes: 200 }, REQUESTS / 4);

@@ -25,15 +25,15 @@ impl Plan {
             for _ in 0..5 {
                 builder.add_client_during(at_ms, 0, Task::Burst { ms: BURST_MS }, 1);
             }
-            let strike = Strike {
+            let planned_fault = Strike {
                 first: builder.choose(&[0, 0, 0, 1, 2]),
                 ..on_leader(builder.choose(&[Fault::Stop, Fault::Stop, Fault::MoveLeader]))
             };
             let down_ms = builder.rng.random_range(0..BURST_MS);
-            builder.add_strike(at_ms + BURST_MS / 5, down_ms, strike);
+            builder.add_fault_step(at_ms + BURST_MS / 5, down_ms, planned_fault);
         }
         let members = builder.choose(&[3, 3, 3, 4, 5]);
-        // A member that installs a snapshot cannot tell the results of its own proposals in that snapshot.
+        // A member that installs a snapshot cannot know the results of its own proposals that the snapshot covers.
         builder.flags.push("--snapshot-catchup-entries=5000");
         let mut plan = builder.finish(seed, members);
         plan.settings.graceful = true;

@@ -15,7 +15,7 @@ impl PlanBuilder {
             0 => ("large", PlanBuilder::large_dataset),
             1..15 => ("handovers", PlanBuilder::leadership_transfers),
             15..35 => ("elections", PlanBuilder::elections),
-            35..55 => ("only_voter", PlanBuilder::only_voter),
+            35..55 => ("only_voter", PlanBuilder::sole_voter),
             55..75 => ("one_or_two", PlanBuilder::one_or_two_members),
             75..95 => ("snapshots", PlanBuilder::snapshots),
             95..103 => ("overwritten_wals", PlanBuilder::overwritten_wals),
@@ -23,17 +23,20 @@ impl PlanBuilder {
             125..130 => ("full_data_disk", PlanBuilder::full_data_disk),
             130..142 => ("lost_data", PlanBuilder::lost_data),
             192..200 => ("refusals", PlanBuilder::refused_connections),
-            142 => ("narrow_link", PlanBuilder::narrow_link),
+            142 => ("narrow_link", PlanBuilder::low_bandwidth_link),
             143..146 => (
                 "reads_beside_a_hanging_disk",
                 PlanBuilder::reads_during_hung_disk,
             ),
-            146..149 => ("no_majority_of_disks", PlanBuilder::no_majority_of_disks),
+            146..149 => (
+                "no_majority_of_disks",
+                PlanBuilder::no_quorum_of_healthy_disks,
+            ),
             149..152 => ("slow_disks", PlanBuilder::slow_disks),
-            152..156 => ("catching_up", PlanBuilder::catching_up),
+            152..156 => ("catching_up", PlanBuilder::follower_catch_up),
             156..164 => ("missed_changes", PlanBuilder::missed_changes),
             164..168 => ("returning_leaders", PlanBuilder::returning_leaders),
-            168..172 => ("forgotten", PlanBuilder::forgotten),
+            168..172 => ("forgotten", PlanBuilder::forgotten_machine_with_writes),
             _ => ("anything", PlanBuilder::random_mix),
         }
     }
@@ -65,7 +68,7 @@ impl PlanBuilder {
         self.choose(&[1, 1, 2, 2, 3, 3, 3, 3, 3, 3, 4, 5])
     }
 
-    fn forgotten(&mut self) -> usize {
+    fn forgotten_machine_with_writes(&mut self) -> usize {
         self.add_client(Task::Keys { bytes: 200 }, REQUESTS / 2);
         self.forgotten_machine()
     }
@@ -90,15 +93,15 @@ impl PlanBuilder {
     pub(super) fn leadership_transfers(&mut self) -> usize {
         self.add_default_steps();
         self.add_client(Task::Lease, 800);
-        let slow = Fault::SlowNetwork {
+        let slow_network = Fault::SlowNetwork {
             ms: self.choose(&[100, 200]),
         };
-        self.add_strike(
+        self.add_fault_step(
             0,
             RUN_DURATION_MS - MAX_FAULT_MS,
             Strike {
                 members: 3,
-                ..on_leader(slow)
+                ..on_leader(slow_network)
             },
         );
         // Each former leader is unable to send for about one lease TTL.
@@ -109,12 +112,12 @@ impl PlanBuilder {
                 cue: Some(cue),
                 ..on_leader(Fault::Mute)
             };
-            self.add_strike(at_ms, for_ms, mute);
+            self.add_fault_step(at_ms, for_ms, mute);
             let transfer = Strike {
                 first: 1,
                 ..on_leader(Fault::MoveLeader)
             };
-            self.add_strike(at_ms + 1, 0, transfer);
+            self.add_fault_step(at_ms + 1, 0, transfer);
         }
         3
     }
@@ -126,7 +129,7 @@ impl PlanBuilder {
         }
         for at_ms in (5000..RUN_DURATION_MS - MAX_FAULT_MS).step_by(6000) {
             let fault = self.choose(&[Fault::Pause, Fault::Pause, Fault::Deaf, Fault::Cut]);
-            self.add_strike(at_ms, 3000, on_leader(fault));
+            self.add_fault_step(at_ms, 3000, on_leader(fault));
         }
         self.choose(&[3, 3, 5])
     }
@@ -155,7 +158,7 @@ impl PlanBuilder {
     pub(super) fn snapshots(&mut self) -> usize {
         self.add_default_steps();
         for round in 0..6 {
-            self.add_strike(
+            self.add_fault_step(
                 round * 8000,
                 6000,
                 Strike {
@@ -180,9 +183,9 @@ impl PlanBuilder {
     }
 
     /// The only voter has a learner, as when kubeadm adds a node.
-    pub(super) fn only_voter(&mut self) -> usize {
+    pub(super) fn sole_voter(&mut self) -> usize {
         self.add_default_steps();
-        self.add_strike(0, RUN_DURATION_MS - MAX_FAULT_MS, on_leader(Fault::Learner));
+        self.add_fault_step(0, RUN_DURATION_MS - MAX_FAULT_MS, on_leader(Fault::Learner));
         self.add_faults(
             20,
             &[Fault::PowerLoss, Fault::SlowDisk { ms: 3000 }],
@@ -195,12 +198,12 @@ impl PlanBuilder {
     pub(super) fn one_or_two_members(&mut self) -> usize {
         self.add_default_steps();
         self.add_faults(6, &[Fault::Replace], &[]);
-        for (removed, first) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
+        for (removed_member, first) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
             let power_loss = Strike {
                 first,
                 ..on_leader(Fault::PowerLoss)
             };
-            self.add_fault_pair(Fault::Replace, removed, "removed member", power_loss);
+            self.add_fault_pair(Fault::Replace, removed_member, "removed member", power_loss);
         }
         let kinds = [Fault::PowerLoss, self.random_fault()];
         self.add_faults(6, &kinds, &MEMBERSHIP_CUES);
@@ -220,21 +223,21 @@ impl PlanBuilder {
             self.add_client(Task::Keys { bytes: 3000 }, times);
         }
         self.add_client(Task::Lease, leases);
-        let hung = Fault::HungDisk {
+        let hung_disk = Fault::HungDisk {
             writes: self.rng.random(),
         };
         let any_fault = self.random_fault();
-        let full = self.choose(&FULL_DISK_FAULTS);
-        let strike = Strike {
+        let full_disk = self.choose(&FULL_DISK_FAULTS);
+        let planned_fault = Strike {
             first: self.choose(&[0, 0, 1]),
             members: self.choose(&[1, members / 2]),
             disk: self.random_volume(),
-            ..on_leader(self.choose(&[hung, hung, full, any_fault, any_fault]))
+            ..on_leader(self.choose(&[hung_disk, hung_disk, full_disk, any_fault, any_fault]))
         };
         let at_ms = SETTLED_MS + self.random_duration_ms();
         // This lease is abandoned at about the start of the fault.
         self.add_client_during(at_ms - 2000, 0, Task::Renewer { seconds: 0 }, 1);
-        self.add_strike(at_ms, LONG_FAULT_MS, strike);
+        self.add_fault_step(at_ms, LONG_FAULT_MS, planned_fault);
         members
     }
 
@@ -245,12 +248,16 @@ impl PlanBuilder {
         self.add_client_during(0, 3000, Task::Keys { bytes: 100_000 }, 60);
         self.add_client_during(4000, 2000, Task::Errand { writes: true }, 60);
         self.add_client_during(7000, RUN_DURATION_MS - 7000, Task::Compact, 30);
-        let strike = Strike {
+        let planned_fault = Strike {
             first: self.choose(&[0, 1]),
             disk: Some(Volume::Data),
             ..on_leader(self.choose(&FULL_DISK_FAULTS))
         };
-        self.add_strike(SETTLED_MS + 5000, LONG_FAULT_MS + MAX_FAULT_MS, strike);
+        self.add_fault_step(
+            SETTLED_MS + 5000,
+            LONG_FAULT_MS + MAX_FAULT_MS,
+            planned_fault,
+        );
         self.choose(&[1, 3])
     }
 
@@ -266,14 +273,14 @@ impl PlanBuilder {
         let for_ms = self.random_duration_ms();
         if self.rng.random() {
             let first = self.choose(&[0, 1]);
-            self.add_strike(SETTLED_MS, for_ms, Strike { first, ..loss });
+            self.add_fault_step(SETTLED_MS, for_ms, Strike { first, ..loss });
             return self.choose(&[3, 3, 5]);
         }
-        self.add_strike(1000, 0, on_leader(Fault::Learner));
-        self.add_strike(12_000, 0, on_leader(Fault::Learner));
+        self.add_fault_step(1000, 0, on_leader(Fault::Learner));
+        self.add_fault_step(12_000, 0, on_leader(Fault::Learner));
         // The first member is the leader, or the third one after it.
         let (transferee, first) = self.choose(&[(0, 0), (1, 2)]);
-        self.add_strike(
+        self.add_fault_step(
             20_000,
             0,
             Strike {
@@ -281,7 +288,7 @@ impl PlanBuilder {
                 ..on_leader(Fault::MoveLeader)
             },
         );
-        self.add_strike(21_000, for_ms, Strike { first, ..loss });
+        self.add_fault_step(21_000, for_ms, Strike { first, ..loss });
         1
     }
 }

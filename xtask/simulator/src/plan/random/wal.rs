@@ -12,12 +12,12 @@ impl PlanBuilder {
     /// others restart before it returns, which leaves only the entries after their last snapshot in memory.
     pub(super) fn overwritten_wals(&mut self) -> usize {
         // With 0, the smaller of the entries and the snapshot is sent.
-        let limit = self.choose(&[
+        let catchup_entries_flag = self.choose(&[
             "--snapshot-catchup-entries=0",
             "--snapshot-catchup-entries=5000",
         ]);
-        let segments = self.choose(&["--max-wals=0", "--max-wals=5"]);
-        self.flags.extend([limit, segments]);
+        let max_wals_flag = self.choose(&["--max-wals=0", "--max-wals=5"]);
+        self.flags.extend([catchup_entries_flag, max_wals_flag]);
         self.add_client_during(0, 3000, Task::Put { bytes: 50_000 }, 10);
         let bytes = self.choose(&[0, 0, 200]);
         for _ in 0..20 {
@@ -25,12 +25,12 @@ impl PlanBuilder {
         }
         self.add_client(Task::Hash, 10);
         // A leader is cut off first, so the absent member may have a divergent tail too.
-        self.add_strike(5000, 39_000, on_leader(Fault::Cut));
+        self.add_fault_step(5000, 39_000, on_leader(Fault::Cut));
         for at_ms in (9000..36_000).step_by(4500) {
-            self.add_strike(at_ms, 3000, on_leader(Fault::Cut));
+            self.add_fault_step(at_ms, 3000, on_leader(Fault::Cut));
         }
         let restart = on_leader(self.choose(&[Fault::Kill, Fault::PowerLoss]));
-        self.add_strike(
+        self.add_fault_step(
             38_000,
             100,
             Strike {
@@ -43,7 +43,7 @@ impl PlanBuilder {
             let for_ms = self.random_duration_ms();
             let cue = Some((SENDING_FROM_WAL_CUE.into(), self.choose(&[0, 2, 20])));
             let first = self.choose(&[0, 0, 1, 2]);
-            self.add_strike(
+            self.add_fault_step(
                 44_000,
                 for_ms,
                 Strike {

@@ -18,7 +18,7 @@ use rustix::thread::futex::{self, Flags};
 // The states of a thread.
 const NEW: u32 = 0;
 const LENT: u32 = 1;
-const GIVEN_BACK: u32 = 2;
+const RELEASED: u32 = 2;
 
 /// The saved context of a thread that is not running.
 pub struct Context {
@@ -48,7 +48,7 @@ impl Context {
     /// Saves the calling thread's context here, and resumes `next`.
     ///
     /// # Safety
-    /// `self` must belong to the caller. `next` must not be running, and must not have been given back.
+    /// `self` must belong to the caller. `next` must not be running, and must not have been released.
     pub unsafe fn switch(&self, next: &Context) {
         // The first thread never calls `lend`.
         self.state.store(LENT, Relaxed);
@@ -69,8 +69,8 @@ impl Context {
     ///
     /// # Safety
     /// The thread must not be running, and no switch may resume it afterwards.
-    pub unsafe fn give_back(&self) {
-        self.state.store(GIVEN_BACK, Release);
+    pub unsafe fn release(&self) {
+        self.state.store(RELEASED, Release);
         // A wake at a valid address cannot fail.
         let _ = futex::wake(&self.state, Flags::PRIVATE, 1);
     }
@@ -95,7 +95,7 @@ unsafe extern "C" fn switch(saved: *mut usize, next: usize) {
     naked_asm!(save!(), "mov rsp, rsi", restore!())
 }
 
-/// Saves the caller, and sleeps until it is given back. Then it continues from the stack that was saved last.
+/// Saves the caller's context, and sleeps until it is released. Then it continues from the stack that was saved last.
 ///
 /// # Safety
 /// Both pointers must be valid until then.

@@ -118,7 +118,7 @@ impl Link {
         let window = Semaphore::new(WINDOW_BYTES);
         let (tx, mut rx) = mpsc::unbounded_channel();
         let window = &window;
-        let sending = async move {
+        let read_loop = async move {
             let mut buffer = vec![0; CHUNK_BYTES];
             loop {
                 let shape = *self.shape.borrow();
@@ -137,14 +137,14 @@ impl Link {
                 }
             }
         };
-        let receiving = async {
+        let write_loop = async {
             while let Some((arrival, bytes, _permit)) = rx.recv().await {
                 sleep_if_future(arrival).await;
                 sink.write_all(&bytes).await?;
             }
             sink.shutdown().await
         };
-        tokio::try_join!(sending, receiving).map(drop)
+        tokio::try_join!(read_loop, write_loop).map(drop)
     }
 
     /// Waits until the link has sent `count` bytes. Returns their arrival time.

@@ -28,7 +28,7 @@ const SHORT_PEER_PORT_MS_MAX: f64 = 1000.0;
 /// The maximum response time of `/livez`.
 const LIVEZ_MS_MAX: f64 = 1000.0;
 /// The minimum throughput of the busy clients, relative to their throughput with another build of node-bin.
-const BUSY_SHARE_MIN: f64 = 0.8;
+const BUSY_THROUGHPUT_RATIO_MIN: f64 = 0.8;
 /// Upper bounds on received bytes that are not data: for the handshakes of all connections, and for one error.
 const HANDSHAKES_BYTES: f64 = 100e3;
 const ERROR_BYTES: f64 = 1e3;
@@ -119,11 +119,11 @@ impl OverloadResult {
     }
 
     /// Returns a violation if the busy clients' throughput was clearly lower than with another server that survived.
-    pub fn throughput_regression(&self, other: &OverloadResult) -> Option<String> {
-        let share = self.busy_mb_per_second() / other.busy_mb_per_second();
-        let is_comparable = self.member_loss.is_none() && other.member_loss.is_none();
-        (is_comparable && share < BUSY_SHARE_MIN)
-            .then(|| format!("the busy clients got {share:.2} of what the other server gave them"))
+    pub fn throughput_regression(&self, baseline: &OverloadResult) -> Option<String> {
+        let ratio = self.busy_mb_per_second() / baseline.busy_mb_per_second();
+        let is_comparable = self.member_loss.is_none() && baseline.member_loss.is_none();
+        (is_comparable && ratio < BUSY_THROUGHPUT_RATIO_MIN)
+            .then(|| format!("the busy clients got {ratio:.2} of what the other server gave them"))
     }
 
     /// Whether the workload made the member do any work. Slow readers complete no request, and the transaction's

@@ -141,7 +141,7 @@ impl OverloadCase {
     }
 
     /// Returns the load generator's input, with the number of clients divided by `divisor`.
-    pub fn load(&self, url: &str, divisor: usize, duration: Duration) -> Value {
+    pub fn load_spec(&self, url: &str, divisor: usize, duration: Duration) -> Value {
         let workload = self.workload;
         let mut connections = workload.connections;
         let mut clients_per_connection = workload.clients_per_connection;

@@ -62,22 +62,25 @@ const HISTORY_TIMEOUT: Duration = Duration::from_secs(120);
 const READERS: usize = 100;
 
 pub const CASES: &[Case] = &[
-    multi_round("put to event, one watcher", latency),
-    multi_round("1000 watchers of one key", fan_out),
-    multi_round("1000 watchers through the gRPC proxy", through_proxy),
+    multi_round("put to event, one watcher", measure_latency),
+    multi_round("1000 watchers of one key", measure_fan_out),
+    multi_round(
+        "1000 watchers through the gRPC proxy",
+        measure_proxy_fan_out,
+    ),
     multi_round("100 000 keys of history", |server| {
-        block_on(history(server))
+        block_on(measure_history_catch_up(server))
     }),
     multi_round("100 watchers and a stalled client", |server| {
-        block_on(stalled_reader(server))
+        block_on(measure_stalled_reader(server))
     }),
     single_round("100 000 idle watchers on 1000 streams", |server| {
-        block_on(idle_watchers(server))
+        block_on(measure_idle_watchers(server))
     }),
 ];
 
 /// Puts sequentially, and waits for the response and the watch event of each put.
-fn put_to_event(server: &Server<'_>, key: &str) -> Result<LoadResult> {
+fn run_put_to_event(server: &Server<'_>, key: &str) -> Result<LoadResult> {
     let load = json!({
         "load": "put_to_event",
         "url": server.endpoint,
@@ -89,20 +92,20 @@ fn put_to_event(server: &Server<'_>, key: &str) -> Result<LoadResult> {
     server.run(&load)
 }
 
-fn latency(server: &Server<'_>) -> Result<Vec<Figure>> {
-    let measured = put_to_event(server, "latency")?;
+fn measure_latency(server: &Server<'_>) -> Result<Vec<Figure>> {
+    let result = run_put_to_event(server, "latency")?;
     Ok(vec![
-        Cost.figure("median latency (µs)", measured.figure("/event_us/p50")?),
-        NoisyCost.figure("p99 latency (µs)", measured.figure("/event_us/p99")?),
+        Cost.figure("median latency (µs)", result.figure("/event_us/p50")?),
+        NoisyCost.figure("p99 latency (µs)", result.figure("/event_us/p99")?),
         Cost.figure(
             "median latency of the put response (µs)",
-            measured.figure("/answer_us/p50")?,
+            result.figure("/answer_us/p50")?,
         ),
     ])
 }
 
 /// Puts to one key that has many watchers. All clients connect to `url`.
-fn fan_out_at(server: &Server<'_>, url: &str) -> Result<LoadResult> {
+fn run_fan_out(server: &Server<'_>, url: &str) -> Result<LoadResult> {
     let load = json!({
         "load": "fan_out",
         "url": url,
@@ -117,20 +120,20 @@ fn fan_out_at(server: &Server<'_>, url: &str) -> Result<LoadResult> {
     server.run(&load)
 }
 
-fn fan_out(server: &Server<'_>) -> Result<Vec<Figure>> {
-    let measured = fan_out_at(server, &server.endpoint)?;
-    let events = measured.figure("/events")?;
+fn measure_fan_out(server: &Server<'_>) -> Result<Vec<Figure>> {
+    let result = run_fan_out(server, &server.endpoint)?;
+    let events = result.figure("/events")?;
     Ok(vec![
-        Rate.figure("events per second", events / measured.figure("/seconds")?),
+        Rate.figure("events per second", events / result.figure("/seconds")?),
         Cost.figure(
             "server CPU per event (µs)",
-            measured.cpu_seconds * 1e6 / events.max(1.0),
+            result.cpu_seconds * 1e6 / events.max(1.0),
         ),
     ])
 }
 
 /// Measures fan-out through a gRPC proxy, which runs the same binary as the members.
-fn through_proxy(server: &Server<'_>) -> Result<Vec<Figure>> {
+fn measure_proxy_fan_out(server: &Server<'_>) -> Result<Vec<Figure>> {
     let dir = crate::tempdir()?;
     let address = format!("127.0.0.1:{}", free_ports(1)?[0]);
     let mut proxy = workspace::new_command(&server.members[0].binary);
@@ -142,8 +145,8 @@ fn through_proxy(server: &Server<'_>) -> Result<Vec<Figure>> {
     let _proxy = Process::start(&mut proxy)?;
     let url = format!("http://{address}");
     eventually(PROXY_TIMEOUT, || block_on(Client::lazy(&url)?.revision()))?;
-    let measured = fan_out_at(server, &url)?;
-    let rate = measured.figure("/events")? / measured.figure("/seconds")?;
+    let result = run_fan_out(server, &url)?;
+    let rate = result.figure("/events")? / result.figure("/seconds")?;
     Ok(vec![Rate.figure("events per second", rate)])
 }
 
@@ -159,12 +162,12 @@ fn puts_per_second(server: &Server<'_>) -> Result<f64> {
         "warm_up_ms": WARM_UP.as_millis(),
         "length_ms": ROUND_DURATION.as_millis(),
     });
-    let measured = server.run(&load)?;
-    Ok(measured.figure("/calls")? / measured.figure("/seconds")?)
+    let result = server.run(&load)?;
+    Ok(result.figure("/calls")? / result.figure("/seconds")?)
 }
 
 /// A late watcher reads the history. The first round writes it.
-async fn history(server: &Server<'_>) -> Result<Vec<Figure>> {
+async fn measure_history_catch_up(server: &Server<'_>) -> Result<Vec<Figure>> {
     let client = Client::lazy(&server.endpoint)?;
     let marker = client.get("history-begins-at").await?;
     let first_revision =
@@ -208,7 +211,7 @@ async fn write_history(server: &Server<'_>) -> Result<i64> {
 }
 
 /// Measures event latency for one of many readers, with and without a stalled reader.
-async fn stalled_reader(server: &Server<'_>) -> Result<Vec<Figure>> {
+async fn measure_stalled_reader(server: &Server<'_>) -> Result<Vec<Figure>> {
     const KEY: &str = "stopped";
     let events = Arc::new(AtomicU64::new(0));
     let mut readers = JoinSet::new();
@@ -217,13 +220,13 @@ async fn stalled_reader(server: &Server<'_>) -> Result<Vec<Figure>> {
         let stream = CountingStream::open(&client, vec![request::watch(KEY, "", 0)]).await?;
         stream.spawn_counter(&events, &mut readers);
     }
-    let baseline_p99 = put_to_event(server, KEY)?.figure("/event_us/p99")?;
+    let baseline_p99 = run_put_to_event(server, KEY)?.figure("/event_us/p99")?;
     let watch_request = request::with_prev_kv(request::watch(KEY, "", 0));
     let stalled_client = Client::lazy(&server.endpoint)?;
     let _stalled_stream =
         CountingStream::open(&stalled_client, vec![watch_request; FAN_OUT_WATCHERS]).await?;
     let before = resident_bytes(server.members[0])?;
-    let stalled_p99 = put_to_event(server, KEY)?.figure("/event_us/p99")?;
+    let stalled_p99 = run_put_to_event(server, KEY)?.figure("/event_us/p99")?;
     let memory_growth = resident_bytes(server.members[0])? - before;
     Ok(vec![
         NoisyCost.figure("p99 latency before the stall (µs)", baseline_p99),
@@ -235,7 +238,7 @@ async fn stalled_reader(server: &Server<'_>) -> Result<Vec<Figure>> {
     ])
 }
 
-async fn idle_watchers(server: &Server<'_>) -> Result<Vec<Figure>> {
+async fn measure_idle_watchers(server: &Server<'_>) -> Result<Vec<Figure>> {
     let measure_rates =
         || -> Result<Vec<f64>> { (0..IDLE_ROUNDS).map(|_| puts_per_second(server)).collect() };
     let mut baseline_rates = measure_rates()?;

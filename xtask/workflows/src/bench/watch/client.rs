@@ -39,7 +39,7 @@ impl CountingStream {
         watchers: Vec<WatchCreateRequest>,
     ) -> Result<CountingStream> {
         let (requests, request_rx) = mpsc::channel(16);
-        let mut missing = watchers.len();
+        let mut pending_watchers = watchers.len();
         let send_requests = async {
             for watcher in watchers {
                 let result = requests.send(request::create_watch(watcher)).await;
@@ -61,13 +61,13 @@ impl CountingStream {
                 _requests: requests.clone(),
                 responses,
             };
-            while missing > 0 {
-                missing -= usize::from(stream.next().await?.created);
+            while pending_watchers > 0 {
+                pending_watchers -= usize::from(stream.next().await?.created);
             }
             Ok(stream)
         };
-        let opened = async { tokio::try_join!(send_requests, await_created) };
-        let ((), stream) = timeout(OPEN_TIMEOUT, opened)
+        let open_stream = async { tokio::try_join!(send_requests, await_created) };
+        let ((), stream) = timeout(OPEN_TIMEOUT, open_stream)
             .await
             .ok()
             .with_context(|| format!("watchers are not created within {OPEN_TIMEOUT:?}"))??;

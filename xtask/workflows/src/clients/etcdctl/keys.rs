@@ -5,7 +5,7 @@ use anyhow::Result;
 use crate::etcdctl::{Etcdctl, parse_revision};
 
 /// Puts, gets, deletions and transactions. The cluster must be new, so that the first put has revision 2.
-pub fn keys(ctl: &mut Etcdctl) -> Result<()> {
+pub fn check_keys(ctl: &mut Etcdctl) -> Result<()> {
     ctl.expect_all(&[
         ("put fruit/apple red", "OK\n"),
         ("put fruit/banana green", "OK\n"),
@@ -66,7 +66,7 @@ pub fn keys(ctl: &mut Etcdctl) -> Result<()> {
 }
 
 /// Watches, and the history after a compaction.
-pub fn watches(ctl: &mut Etcdctl) -> Result<()> {
+pub fn check_watches(ctl: &mut Etcdctl) -> Result<()> {
     let put = "put watched/a 1 -w json";
     let output = ctl.run(put)?;
     let start_revision = parse_revision(&output)?;
@@ -111,7 +111,7 @@ pub fn watches(ctl: &mut Etcdctl) -> Result<()> {
 }
 
 /// Mirrors one prefix to another.
-pub fn mirror(ctl: &mut Etcdctl) -> Result<()> {
+pub fn check_mirror(ctl: &mut Etcdctl) -> Result<()> {
     ctl.expect("put original/old 1", "OK\n")?;
     let destination = ctl.endpoints[0].clone();
     let mirror = ctl.start(&format!(

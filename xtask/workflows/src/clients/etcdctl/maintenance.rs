@@ -10,13 +10,13 @@ use crate::{cluster::Cluster, etcdctl::Etcdctl};
 const PERF_DURATION: Duration = Duration::from_secs(3);
 
 /// Saves a snapshot of one member, and defragments every member.
-pub fn snapshot_and_defrag(ctl: &mut Etcdctl, cluster: &Cluster) -> Result<()> {
+pub fn check_snapshot_and_defrag(ctl: &mut Etcdctl, cluster: &Cluster) -> Result<()> {
     let file = cluster.members[0].data_dir.with_extension("db");
     let endpoints = ctl.endpoints.clone();
     ctl.endpoints.truncate(1);
-    let saved = ctl.execute(&format!("snapshot save {}", file.display()), "");
+    let save_output = ctl.execute(&format!("snapshot save {}", file.display()), "");
     ctl.endpoints = endpoints;
-    if !saved?.contains("napshot saved at") {
+    if !save_output?.contains("napshot saved at") {
         bail!("`snapshot save` does not report success");
     }
     // The output contains durations, so it is not compared with that of the etcd cluster.
@@ -25,7 +25,7 @@ pub fn snapshot_and_defrag(ctl: &mut Etcdctl, cluster: &Cluster) -> Result<()> {
 
 /// Checks the responses to downgrade requests that change nothing. `cargo xtask interop downgrade` tests a real
 /// downgrade.
-pub fn downgrade(ctl: &mut Etcdctl) -> Result<()> {
+pub fn check_downgrade(ctl: &mut Etcdctl) -> Result<()> {
     if !ctl.has_command("downgrade enable")? {
         return Ok(());
     }
@@ -39,7 +39,7 @@ pub fn downgrade(ctl: &mut Etcdctl) -> Result<()> {
 }
 
 /// Checks that `check perf` and `check datascale` run without an error. Their measurements do not matter here.
-pub fn perf_checks(ctl: &mut Etcdctl) -> Result<()> {
+pub fn run_perf_checks(ctl: &mut Etcdctl) -> Result<()> {
     let mut perf = ctl.start("check perf")?;
     thread::sleep(PERF_DURATION);
     perf.interrupt()?;

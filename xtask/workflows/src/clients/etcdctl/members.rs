@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// Checks the status and health of each member, and that their hashes are equal.
-pub fn endpoints(ctl: &mut Etcdctl) -> Result<()> {
+pub fn check_endpoints(ctl: &mut Etcdctl) -> Result<()> {
     let member_count = ctl.endpoints.len();
     let healthy_message = " is healthy: successfully committed";
     ctl.retry_until("endpoint health --cluster", |output| {
@@ -17,12 +17,12 @@ pub fn endpoints(ctl: &mut Etcdctl) -> Result<()> {
     })?;
     // After a linearizable read on each member, all have applied the same entries.
     let hashes = ctl.execute("endpoint hashkv", "")?;
-    let mut distinct: Vec<&str> = hashes
+    let mut distinct_hashes: Vec<&str> = hashes
         .lines()
         .filter_map(|line| Some(line.split_once(", ")?.1))
         .collect();
-    distinct.dedup();
-    if hashes.lines().count() != member_count || distinct.len() != 1 {
+    distinct_hashes.dedup();
+    if hashes.lines().count() != member_count || distinct_hashes.len() != 1 {
         bail!("the hashes of {member_count} members are {hashes:?}");
     }
     let status = parse_json(&ctl.execute("endpoint status -w json", "")?)?;
@@ -38,7 +38,7 @@ pub fn endpoints(ctl: &mut Etcdctl) -> Result<()> {
 }
 
 /// Checks that an alarm is listed, blocks writes, and can be disarmed.
-pub fn alarms(ctl: &mut Etcdctl) -> Result<()> {
+pub fn check_alarms(ctl: &mut Etcdctl) -> Result<()> {
     ctl.expect("alarm list", "")?;
     // No etcdctl command raises an alarm, so use the JSON gateway.
     workspace::output_of(workspace::new_command("curl").args([
@@ -54,7 +54,7 @@ pub fn alarms(ctl: &mut Etcdctl) -> Result<()> {
 }
 
 /// Moves leadership to a member that is not the last one.
-pub fn leadership(ctl: &mut Etcdctl, cluster: &mut Cluster) -> Result<()> {
+pub fn check_leadership_transfer(ctl: &mut Etcdctl, cluster: &mut Cluster) -> Result<()> {
     let leader = cluster.leader()?;
     let transferee = usize::from(leader == 0);
     let id = member_id(ctl, &cluster.members[transferee].peer_url)?;
@@ -70,7 +70,7 @@ pub fn leadership(ctl: &mut Etcdctl, cluster: &mut Cluster) -> Result<()> {
 }
 
 /// Removes the last member, adds it again as a learner without data, and promotes it.
-pub fn members(ctl: &mut Etcdctl, cluster: &mut Cluster) -> Result<()> {
+pub fn check_membership_changes(ctl: &mut Etcdctl, cluster: &mut Cluster) -> Result<()> {
     let last = cluster.members.len() - 1;
     let peer_url = cluster.members[last].peer_url.clone();
     ctl.endpoints.truncate(last);
@@ -110,7 +110,7 @@ pub fn members(ctl: &mut Etcdctl, cluster: &mut Cluster) -> Result<()> {
     wait_for_member_line(ctl, &id, &line)?;
     cluster.wait_healthy()?;
     ctl.endpoints = cluster.endpoints();
-    endpoints(ctl)
+    check_endpoints(ctl)
 }
 
 /// The id of the member with this peer URL.

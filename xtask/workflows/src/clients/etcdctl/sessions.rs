@@ -5,7 +5,7 @@ use anyhow::{Result, bail};
 use crate::etcdctl::{Etcdctl, parse_id};
 
 /// Grants, renews and lists leases. One is revoked and one expires.
-pub fn leases(ctl: &mut Etcdctl) -> Result<()> {
+pub fn check_leases(ctl: &mut Etcdctl) -> Result<()> {
     ctl.expect("lease list", "found 0 leases\n")?;
     let grant_output = ctl.run("lease grant 100")?;
     let id = parse_id(&grant_output)?;
@@ -48,7 +48,7 @@ pub fn leases(ctl: &mut Etcdctl) -> Result<()> {
 }
 
 /// Two clients compete for a lock.
-pub fn lock(ctl: &mut Etcdctl) -> Result<()> {
+pub fn check_lock(ctl: &mut Etcdctl) -> Result<()> {
     ctl.expect("lock mutex echo held", "held\n")?;
     let mut holder = ctl.start("lock mutex")?;
     let key = holder.read_line()?;
@@ -68,7 +68,7 @@ pub fn lock(ctl: &mut Etcdctl) -> Result<()> {
 }
 
 /// Runs an election with two candidates and an observer.
-pub fn election(ctl: &mut Etcdctl) -> Result<()> {
+pub fn check_election(ctl: &mut Etcdctl) -> Result<()> {
     let mut leader = ctl.start("elect race ann")?;
     let key = leader.read_line()?;
     leader.expect("ann\n")?;

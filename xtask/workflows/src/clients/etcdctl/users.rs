@@ -9,7 +9,7 @@ const ANN: Option<&str> = Some("ann:new");
 const DENIED: &str = "permission denied";
 
 /// Adds users and roles, turns authentication on, checks the permissions, and removes everything.
-pub fn users(ctl: &mut Etcdctl) -> Result<()> {
+pub fn check_users_and_roles(ctl: &mut Etcdctl) -> Result<()> {
     // Use a single endpoint, because one member might not yet have applied what another has acknowledged.
     ctl.endpoints.truncate(1);
     ctl.expect_all(&[

@@ -105,7 +105,7 @@ impl FaultFixture<'_, '_> {
 /// Starts nginx in front of `endpoint`, and points `endpoint` at it. nginx closes a connection after two requests, and
 /// a stream after two idle seconds.
 fn start_nginx(cluster: &Cluster, port: u16, endpoint: &mut String) -> Result<Process> {
-    let config_path = cluster.members[0].log.with_file_name("nginx.conf");
+    let config_path = cluster.members[0].log_path.with_file_name("nginx.conf");
     let dir = config_path.parent().unwrap_or(Path::new("."));
     let upstream = endpoint.replace("http://", "grpc://");
     let temp_paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
@@ -126,8 +126,8 @@ fn start_nginx(cluster: &Cluster, port: u16, endpoint: &mut String) -> Result<Pr
     let mut command = workspace::command("nginx -e nginx.log -p");
     let process = Process::start(command.arg(dir).arg("-c").arg(&config_path))?;
     eventually(FAULT_TIMEOUT, || {
-        let connected = std::net::TcpStream::connect(("127.0.0.1", port));
-        connected.context("nginx does not listen")
+        let result = std::net::TcpStream::connect(("127.0.0.1", port));
+        result.context("nginx does not listen")
     })?;
     *endpoint = format!("http://127.0.0.1:{port}");
     Ok(process)

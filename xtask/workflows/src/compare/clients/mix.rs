@@ -36,10 +36,10 @@ impl MixTool {
     pub fn generate(&self, seed: u64) -> Result<Mix> {
         let mix = json_output(&mut self.command(seed))?;
         let loads = mix["loads"].as_array().into_iter().flatten();
-        let parse_load = |parse_load: &Value| {
+        let parse_load = |load: &Value| {
             (
-                string_or_empty(&parse_load["name"]),
-                string_or_empty(&parse_load["words"]),
+                string_or_empty(&load["name"]),
+                string_or_empty(&load["words"]),
             )
         };
         Ok(Mix {

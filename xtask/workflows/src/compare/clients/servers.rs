@@ -80,7 +80,7 @@ impl Proxy {
     /// Starts the member's binary as a proxy for that member, and waits until it is healthy.
     pub fn start(member: &Member, container: Option<&Container>) -> Result<Proxy> {
         let listen_addr = format!("127.0.0.1:{}", free_ports(1)?[0]);
-        let log = member.log.with_file_name("proxy.log");
+        let log = member.log_path.with_file_name("proxy.log");
         let log = workspace::create(&log)?;
         let mut args: Vec<String> = container
             .into_iter()

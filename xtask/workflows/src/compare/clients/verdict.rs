@@ -13,7 +13,7 @@ const SLACK_SECONDS: f64 = 1.0;
 /// The margin for `--short`, where the server may be unoptimised and the machine may be busy.
 const SHORT_SLACK_SECONDS: f64 = 10.0;
 
-/// The result of a mix at one server.
+/// The result of running a mix against one server.
 #[derive(Default)]
 pub struct MixResult {
     /// Statistics of the well-behaved clients, keyed by name.
@@ -75,17 +75,17 @@ pub fn evaluate(
     } else {
         SLACK_SECONDS
     };
-    let mut failing = Vec::new();
-    let mut slower = Vec::new();
+    let mut failing_clients = Vec::new();
+    let mut slower_clients = Vec::new();
     let mut max_wait_ratio = 0.0_f64;
     for (name, node_bin_stats, etcd_stats) in paired_clients(node_bin, etcd) {
         let allowed_wait = 2.0 * etcd_stats.max_wait_seconds + slack;
         if node_bin_stats.errors > etcd_stats.errors {
-            failing.push(name);
+            failing_clients.push(name);
         } else if node_bin_stats.errors == etcd_stats.errors {
             // If etcd's client had more errors, it may have given up early.
             max_wait_ratio = max_wait_ratio.max(node_bin_stats.max_wait_seconds / allowed_wait);
-            slower.extend((node_bin_stats.max_wait_seconds > allowed_wait).then_some(name));
+            slower_clients.extend((node_bin_stats.max_wait_seconds > allowed_wait).then_some(name));
         }
     }
     // A client that fails against etcd is a weak oracle, so tell the user.
@@ -93,10 +93,10 @@ pub fn evaluate(
         0_u64 => String::new(),
         errors => format!(" and {errors} errors"),
     };
-    if !failing.is_empty() {
-        MixVerdict::Failed(format!("more errors for {}", failing.join(", ")))
-    } else if !slower.is_empty() {
-        MixVerdict::Slower(format!("longer waits for {}", slower.join(", ")))
+    if !failing_clients.is_empty() {
+        MixVerdict::Failed(format!("more errors for {}", failing_clients.join(", ")))
+    } else if !slower_clients.is_empty() {
+        MixVerdict::Slower(format!("longer waits for {}", slower_clients.join(", ")))
     } else {
         MixVerdict::Passed(format!(
             "{:.0} % of the allowed wait, {memory}{etcd_errors}",

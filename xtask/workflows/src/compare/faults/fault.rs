@@ -110,8 +110,8 @@ impl FaultyCluster {
         let mut volume = None;
         let url = |port| format!("http://127.0.0.1:{port}");
         for member in &mut cluster.members {
-            member.log = log_dir.join(format!("{}.log", member.name));
-            workspace::write(&member.log, "")?;
+            member.log_path = log_dir.join(format!("{}.log", member.name));
+            workspace::write(&member.log_path, "")?;
             let peer_port = free_port()?;
             member.peer_url = url(peer_port);
             peer_ports.push(peer_port);
@@ -229,8 +229,8 @@ impl FaultyCluster {
             let mut members = self.cluster.members.iter_mut();
             members.try_for_each(|member| {
                 // The error would repeat the log.
-                let healthy = member.wait_healthy(Duration::ZERO);
-                healthy
+                let health_check = member.wait_healthy(Duration::ZERO);
+                health_check
                     .ok()
                     .with_context(|| format!("{} is not healthy after the fault", member.name))
             })
@@ -285,7 +285,7 @@ pub fn delay_syncs(
 
 /// Starts the first member alone and adds the others one by one, as kubeadm does.
 fn grow_cluster(cluster: &mut Cluster) -> Result<()> {
-    let first = Client::lazy(&cluster.members[0].client_url)?;
+    let first_client = Client::lazy(&cluster.members[0].client_url)?;
     let mut initial_cluster = Vec::new();
     for index in 0..cluster.members.len() {
         let member = &mut cluster.members[index];
@@ -297,7 +297,7 @@ fn grow_cluster(cluster: &mut Cluster) -> Result<()> {
                 .push("--initial-cluster-state=existing".into());
             let request = request::add_voter(&member.peer_url);
             eventually(CHANGE_TIMEOUT, || {
-                Ok(block_on(first.call(request.clone()))?)
+                Ok(block_on(first_client.call(request.clone()))?)
             })?;
         }
         cluster.start(index)?;

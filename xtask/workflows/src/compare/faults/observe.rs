@@ -100,8 +100,8 @@ struct Shared {
 struct Observations {
     record: ClientRecord,
     /// When the put of each key was acknowledged, and when the watcher first reported it.
-    acknowledged: BTreeMap<Vec<u8>, Instant>,
-    reported: BTreeMap<Vec<u8>, Instant>,
+    acked_puts: BTreeMap<Vec<u8>, Instant>,
+    watch_events: BTreeMap<Vec<u8>, Instant>,
     /// The highest acknowledged revision. A read that starts later must not return an older one.
     revision: i64,
     stale_reads: usize,
@@ -127,7 +127,7 @@ impl Observers {
         let mut writers = JoinSet::new();
         let mut probes = JoinSet::new();
         let mut other_tasks = JoinSet::new();
-        other_tasks.spawn(watch(shared.clone()));
+        other_tasks.spawn(run_watcher(shared.clone()));
         eventually(WATCH_TIMEOUT, || {
             let is_watching = shared.observations().is_watching;
             ensure!(is_watching, "the watch does not begin");
@@ -135,10 +135,10 @@ impl Observers {
         })?;
         block_on(shared.grant(RENEWED_LEASE, RENEWED_TTL))?;
         block_on(shared.grant(ABANDONED_LEASE, ABANDONED_TTL))?;
-        other_tasks.spawn(renew(shared.clone()));
+        other_tasks.spawn(run_lease_renewer(shared.clone()));
         other_tasks.spawn(await_expiry(shared.clone()));
-        other_tasks.spawn(read(shared.clone()));
-        probes.spawn(probe(shared.clone()));
+        other_tasks.spawn(run_reader(shared.clone()));
+        probes.spawn(run_prober(shared.clone()));
         if load == Load::Busy {
             for writer in 0..WRITERS {
                 writers.spawn(put_continuously(shared.clone(), writer));
@@ -173,21 +173,21 @@ impl Observers {
     pub fn finish(mut self, has_recovered: bool) -> Result<ClientRecord> {
         block_on(self.writers.shutdown());
         let shared = &self.shared;
-        let caught_up = eventually(WATCH_TIMEOUT, || {
+        let catch_up_result = eventually(WATCH_TIMEOUT, || {
             let observations = shared.observations();
-            let keys = observations.acknowledged.keys();
+            let keys = observations.acked_puts.keys();
             match keys
-                .filter(|key| !observations.reported.contains_key(*key))
+                .filter(|key| !observations.watch_events.contains_key(*key))
                 .count()
             {
                 0 => Ok(()),
                 count => bail!("the watcher missed {count} acknowledged puts"),
             }
         });
-        let mut lost = BTreeSet::new();
+        let mut lost_keys = BTreeSet::new();
         for (member_index, client) in shared.clients.iter().enumerate() {
             if has_recovered || member_index == HEALTHY {
-                lost.extend(shared.missing_keys(client)?);
+                lost_keys.extend(shared.missing_keys(client)?);
             }
         }
         let lease_key_exists = block_on(shared.clients[HEALTHY].get(RENEWED_LEASE.key))?.is_some();
@@ -195,24 +195,24 @@ impl Observers {
 
         let observations = shared.observations();
         let mut record = observations.record.clone();
-        record.puts = observations.acknowledged.len();
+        record.puts = observations.acked_puts.len();
         record.lost_lease |= !lease_key_exists;
         let delays = observations
-            .acknowledged
+            .acked_puts
             .iter()
             .filter_map(|(key, acknowledged_at)| {
                 Some(
                     observations
-                        .reported
+                        .watch_events
                         .get(key)?
                         .duration_since(*acknowledged_at),
                 )
             });
         record.max_event_delay = delays.max().unwrap_or_default();
-        if !lost.is_empty() {
+        if !lost_keys.is_empty() {
             record
                 .violations
-                .push(format!("{} acknowledged puts are lost", lost.len()));
+                .push(format!("{} acknowledged puts are lost", lost_keys.len()));
         }
         if observations.stale_reads > 0 {
             record.violations.push(format!(
@@ -222,7 +222,7 @@ impl Observers {
         }
         record
             .violations
-            .extend(caught_up.err().map(|error| format!("{error:#}")));
+            .extend(catch_up_result.err().map(|error| format!("{error:#}")));
         Ok(record)
     }
 }
@@ -247,12 +247,12 @@ impl Shared {
     /// The acknowledged keys that a member does not have.
     fn missing_keys(&self, client: &Client) -> Result<Vec<Vec<u8>>> {
         let request = request::keys_only(request::range(PUT_RANGE.0, PUT_RANGE.1));
-        let stored = block_on(client.call(request))?.kvs;
-        let stored: BTreeSet<&[u8]> = stored.iter().map(|kv| &kv.key[..]).collect();
+        let stored_kvs = block_on(client.call(request))?.kvs;
+        let stored_keys: BTreeSet<&[u8]> = stored_kvs.iter().map(|kv| &kv.key[..]).collect();
         let observations = self.observations();
-        let keys = observations.acknowledged.keys();
+        let keys = observations.acked_puts.keys();
         Ok(keys
-            .filter(|key| !stored.contains(&key[..]))
+            .filter(|key| !stored_keys.contains(&key[..]))
             .cloned()
             .collect())
     }
@@ -306,7 +306,7 @@ impl FailoverClient {
         observations.revision = observations
             .revision
             .max(header.unwrap_or_default().revision);
-        observations.acknowledged.insert(key.into(), Instant::now());
+        observations.acked_puts.insert(key.into(), Instant::now());
     }
 
     fn record_wait(&self, wait: Duration) {
@@ -331,7 +331,7 @@ async fn put_once(shared: Arc<Shared>, delay: Duration, member_index: usize) {
     client.put(&member_index.to_string()).await;
 }
 
-async fn read(shared: Arc<Shared>) {
+async fn run_reader(shared: Arc<Shared>) {
     let mut client = FailoverClient::new(&shared, |record| &mut record.max_read_latency);
     loop {
         let acknowledged_revision = shared.observations().revision;
@@ -344,16 +344,16 @@ async fn read(shared: Arc<Shared>) {
 }
 
 /// Watches like Kubernetes does: requires a leader, and stays on one member until the stream closes.
-async fn watch(shared: Arc<Shared>) {
+async fn run_watcher(shared: Arc<Shared>) {
     let mut member_index = FAULTY;
     let mut next_revision = 1;
     loop {
         let mut stream = WatchStream::open(&shared.clients[member_index].requiring_leader());
-        let created = stream
+        let create_result = stream
             .create(request::watch(PUT_RANGE.0, PUT_RANGE.1, next_revision))
             .await;
         let mut response_timeout = TIMEOUT;
-        while created.is_ok()
+        while create_result.is_ok()
             && let Ok(Some(response)) = stream.next_within(response_timeout).await
             && !response.canceled
         {
@@ -363,8 +363,8 @@ async fn watch(shared: Arc<Shared>) {
             observations.is_watching = true;
             for kv in response.events.into_iter().filter_map(|event| event.kv) {
                 next_revision = kv.mod_revision + 1;
-                let reported = observations.reported.entry(kv.key.into());
-                reported.or_insert_with(Instant::now);
+                let entry = observations.watch_events.entry(kv.key.into());
+                entry.or_insert_with(Instant::now);
             }
         }
         // The watcher must be on the faulty member when the fault is injected.
@@ -375,7 +375,7 @@ async fn watch(shared: Arc<Shared>) {
     }
 }
 
-async fn renew(shared: Arc<Shared>) {
+async fn run_lease_renewer(shared: Arc<Shared>) {
     let mut client = FailoverClient::new(&shared, |record| &mut record.max_renewal_latency);
     while client
         .call(LeaseKeepAliveRequest {
@@ -405,7 +405,7 @@ async fn await_expiry(shared: Arc<Shared>) {
 }
 
 /// Polls the faulty member's health probes, and concurrently reads from it to check whether they are accurate.
-async fn probe(shared: Arc<Shared>) {
+async fn run_prober(shared: Arc<Shared>) {
     let client = &shared.clients[FAULTY];
     loop {
         let started = Instant::now();

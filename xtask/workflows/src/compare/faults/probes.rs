@@ -46,7 +46,7 @@ async fn grpc_status(endpoint: &str) -> Option<i32> {
     let mut grpc = Grpc::new(endpoint.connect().await.ok()?);
     grpc.ready().await.ok()?;
     let path = PathAndQuery::from_static("/grpc.health.v1.Health/Check");
-    // The request is empty, and the response has one number in field 1: prost encodes `()` and `i32` so.
+    // The request is empty, and the response has one number in field 1, which is how prost encodes `()` and `i32`.
     let response = grpc.unary(Request::new(()), path, ProstCodec::default());
     Some(response.await.ok()?.into_inner())
 }

@@ -46,14 +46,22 @@ pub fn run(mut cluster: FaultyCluster) -> Result<ClientRecord> {
     block_on(watch.next())?;
     let stop = CancellationToken::new();
     let stop_guard = stop.clone().drop_guard();
-    let puts = tokio::spawn(repeat(
+    let puts = tokio::spawn(repeat_request(
         client(FAULTY)?,
         request::put("k", "v"),
         stop.clone(),
     ));
-    let reads = tokio::spawn(repeat(client(FAULTY)?, request::get("k"), stop.clone()));
+    let reads = tokio::spawn(repeat_request(
+        client(FAULTY)?,
+        request::get("k"),
+        stop.clone(),
+    ));
     // The member falls behind only if other clients write.
-    let other_puts = tokio::spawn(repeat(client(HEALTHY)?, request::put("other", "v"), stop));
+    let other_puts = tokio::spawn(repeat_request(
+        client(HEALTHY)?,
+        request::put("other", "v"),
+        stop,
+    ));
     thread::sleep(SETTLE_TIME);
     for stall in STALLS {
         cluster.inject_fault()?;
@@ -81,7 +89,11 @@ pub fn run(mut cluster: FaultyCluster) -> Result<ClientRecord> {
     })
 }
 
-async fn repeat<R: Method>(client: Client, request: R, stop: CancellationToken) -> RequestStats {
+async fn repeat_request<R: Method>(
+    client: Client,
+    request: R,
+    stop: CancellationToken,
+) -> RequestStats {
     let mut stats = RequestStats::default();
     while !stop.is_cancelled() {
         let started = Instant::now();

@@ -36,11 +36,11 @@ pub struct ClientRecord {
     /// How long the faulty member served no linearizable reads.
     pub read_downtime: Duration,
     /// How long each of its probes failed.
-    pub failing: Probes<Duration>,
+    pub probe_failure_time: Probes<Duration>,
     /// How long each probe was misleading. `/livez` is misleading if it fails while the member is serving, because the
     /// member is then killed. The others are misleading if they pass while it is not serving, because clients are then
     /// routed to it.
-    pub misleading: Probes<Duration>,
+    pub probe_misleading_time: Probes<Duration>,
     /// Whether the faulty member exited during the first half of the fault.
     pub exited: bool,
     /// Time from the end of the fault until all members were healthy.
@@ -60,39 +60,41 @@ struct Timing {
 }
 
 const TIMINGS: [Timing; 15] = [
-    checked("longest put", |record| record.max_put_latency),
-    checked("longest read", |record| record.max_read_latency),
-    checked("latest event", |record| record.max_event_delay),
-    checked("longest renewal", |record| record.max_renewal_latency),
+    checked_timing("longest put", |record| record.max_put_latency),
+    checked_timing("longest read", |record| record.max_read_latency),
+    checked_timing("latest event", |record| record.max_event_delay),
+    checked_timing("longest renewal", |record| record.max_renewal_latency),
     Timing {
         // A new leader resets each lease to its full TTL, and a leadership transfer is not a failure.
         tolerance: Some(NOISE_MARGIN.saturating_add(ABANDONED_TTL)),
-        ..checked("life of the abandoned lease", |record| {
+        ..checked_timing("life of the abandoned lease", |record| {
             record.abandoned_lease_lifetime
         })
     },
     // A member may reject its clients. The lines above show what that costs them.
-    informational("faulty member answers no read", |record| {
+    informational_timing("faulty member answers no read", |record| {
         record.read_downtime
     }),
-    informational("/health fails", |record| record.failing.health),
-    informational("/readyz fails", |record| record.failing.readyz),
-    informational("/livez fails", |record| record.failing.livez),
-    informational("gRPC health fails", |record| record.failing.grpc),
-    checked("/health passes, reads fail", |record| {
-        record.misleading.health
+    informational_timing("/health fails", |record| record.probe_failure_time.health),
+    informational_timing("/readyz fails", |record| record.probe_failure_time.readyz),
+    informational_timing("/livez fails", |record| record.probe_failure_time.livez),
+    informational_timing("gRPC health fails", |record| record.probe_failure_time.grpc),
+    checked_timing("/health passes, reads fail", |record| {
+        record.probe_misleading_time.health
     }),
-    checked("/readyz passes, reads fail", |record| {
-        record.misleading.readyz
+    checked_timing("/readyz passes, reads fail", |record| {
+        record.probe_misleading_time.readyz
     }),
-    checked("gRPC health passes, reads fail", |record| {
-        record.misleading.grpc
+    checked_timing("gRPC health passes, reads fail", |record| {
+        record.probe_misleading_time.grpc
     }),
-    checked("/livez fails, reads work", |record| record.misleading.livez),
-    checked("recovery", |record| record.recovery_time),
+    checked_timing("/livez fails, reads work", |record| {
+        record.probe_misleading_time.livez
+    }),
+    checked_timing("recovery", |record| record.recovery_time),
 ];
 
-const fn checked(name: &'static str, extract: fn(&ClientRecord) -> Duration) -> Timing {
+const fn checked_timing(name: &'static str, extract: fn(&ClientRecord) -> Duration) -> Timing {
     Timing {
         name,
         extract,
@@ -100,7 +102,10 @@ const fn checked(name: &'static str, extract: fn(&ClientRecord) -> Duration) -> 
     }
 }
 
-const fn informational(name: &'static str, extract: fn(&ClientRecord) -> Duration) -> Timing {
+const fn informational_timing(
+    name: &'static str,
+    extract: fn(&ClientRecord) -> Duration,
+) -> Timing {
     Timing {
         name,
         extract,
@@ -113,23 +118,26 @@ impl ClientRecord {
     pub fn add_probes(&mut self, probe_results: Probes<bool>, is_serving: bool, elapsed: Duration) {
         let add = |sum: &mut Duration, applies: bool| *sum += elapsed * u32::from(applies);
         add(&mut self.read_downtime, !is_serving);
-        add(&mut self.failing.health, !probe_results.health);
-        add(&mut self.failing.readyz, !probe_results.readyz);
-        add(&mut self.failing.livez, !probe_results.livez);
-        add(&mut self.failing.grpc, !probe_results.grpc);
+        add(&mut self.probe_failure_time.health, !probe_results.health);
+        add(&mut self.probe_failure_time.readyz, !probe_results.readyz);
+        add(&mut self.probe_failure_time.livez, !probe_results.livez);
+        add(&mut self.probe_failure_time.grpc, !probe_results.grpc);
         add(
-            &mut self.misleading.health,
+            &mut self.probe_misleading_time.health,
             probe_results.health && !is_serving,
         );
         add(
-            &mut self.misleading.readyz,
+            &mut self.probe_misleading_time.readyz,
             probe_results.readyz && !is_serving,
         );
         add(
-            &mut self.misleading.livez,
+            &mut self.probe_misleading_time.livez,
             !probe_results.livez && is_serving,
         );
-        add(&mut self.misleading.grpc, probe_results.grpc && !is_serving);
+        add(
+            &mut self.probe_misleading_time.grpc,
+            probe_results.grpc && !is_serving,
+        );
     }
 }
 
@@ -148,7 +156,7 @@ impl Timing {
 pub fn non_timing_regressions(node_bin: &ClientRecord, etcd: &ClientRecord) -> Vec<String> {
     let mut findings = node_bin.violations.clone();
     findings.extend(node_bin.errors.difference(&etcd.errors).cloned());
-    if loses_lease_alone(node_bin, etcd) {
+    if only_node_bin_loses_lease(node_bin, etcd) {
         findings.push("the renewed lease ended".into());
     }
     findings
@@ -168,7 +176,7 @@ pub fn regressions(node_bin: &ClientRecord, etcd: &ClientRecord) -> Vec<String> 
     findings
 }
 
-fn loses_lease_alone(node_bin: &ClientRecord, etcd: &ClientRecord) -> bool {
+fn only_node_bin_loses_lease(node_bin: &ClientRecord, etcd: &ClientRecord) -> bool {
     node_bin.lost_lease && !etcd.lost_lease
 }
 
@@ -196,7 +204,7 @@ pub fn table(title: &str, node_bin: &ClientRecord, etcd: &ClientRecord) -> Strin
         is_worse,
     );
     add("faulty member ends", &|record| yes_no(record.exited), false);
-    let is_worse = loses_lease_alone(node_bin, etcd);
+    let is_worse = only_node_bin_loses_lease(node_bin, etcd);
     add(
         "renewed lease ends",
         &|record| yes_no(record.lost_lease),

@@ -21,38 +21,41 @@ const ROOT: (&str, &str) = ("authorization", "$TOKEN");
 /// The scenarios for the methods of etcd 3.6.
 pub fn scenarios(protocol: Protocol) -> Vec<Scenario> {
     let mut scenarios = [
-        load(),
-        unary(),
-        streams(protocol),
-        auth(),
-        membership(),
-        graceful_stops(),
+        large_value_scenarios(),
+        unary_scenarios(),
+        stream_scenarios(protocol),
+        auth_scenarios(),
+        membership_scenarios(),
+        graceful_shutdown_scenarios(),
     ]
     .concat();
-    scenarios.splice(0..0, methods().map(|method| rejected(method, protocol)));
+    scenarios.splice(
+        0..0,
+        methods().map(|method| invalid_request_scenario(method, protocol)),
+    );
     if protocol == Protocol::Grpc {
-        scenarios.extend(grpc_only());
+        scenarios.extend(grpc_only_scenarios());
         return scenarios;
     }
     scenarios.retain_mut(|scenario| {
         let target = gateway_target(&scenario.target);
         target.map(|target| scenario.target = target).is_some()
     });
-    scenarios.extend(http1_only());
+    scenarios.extend(http1_only_scenarios());
     scenarios
 }
 
 /// The scenarios for `RangeStream`.
 pub fn added_in_3_7() -> Vec<Scenario> {
-    let future = json!({"key": to_base64("a"), "revision": "1000"});
+    let future_revision_request = json!({"key": to_base64("a"), "revision": "1000"});
     let late_read_steps = [Send(large_range()), HalfClose, Receive(1), ReadLate, End];
     let streams = vec![
-        rejected(RANGE_STREAM, Protocol::Grpc),
-        single_request(RANGE_STREAM, "error", future),
+        invalid_request_scenario(RANGE_STREAM, Protocol::Grpc),
+        single_request(RANGE_STREAM, "error", future_revision_request),
         success(RANGE_STREAM, large_range()),
         scenario(RANGE_STREAM, "timeout after a message", late_read_steps).with_header(TIMEOUT),
     ];
-    [load(), streams].concat()
+    [large_value_scenarios(), streams].concat()
 }
 
 /// The methods that etcd 3.6 has.
@@ -84,7 +87,7 @@ fn success(method: &str, request: Value) -> Scenario {
 }
 
 /// An error that every method returns before its first message.
-fn rejected(method: &str, protocol: Protocol) -> Scenario {
+fn invalid_request_scenario(method: &str, protocol: Protocol) -> Scenario {
     // etcd's gateway never responds to an invalid watch request.
     let end = if method == WATCH && protocol == Protocol::Http1 {
         Idle
@@ -141,7 +144,7 @@ fn renewal() -> Step {
 }
 
 /// Stores 6 MB, which the servers send in many frames and messages.
-fn load() -> Vec<Scenario> {
+fn large_value_scenarios() -> Vec<Scenario> {
     let value = to_base64(&"v".repeat(100_000));
     let put = |number| json!({"key": to_base64(&format!("large/{number}")), "value": value});
     let puts = (0..60).map(|number| Post("kv/put", put(number)));
@@ -154,7 +157,7 @@ fn load() -> Vec<Scenario> {
     ]
 }
 
-fn unary() -> Vec<Scenario> {
+fn unary_scenarios() -> Vec<Scenario> {
     let key = json!({"key": to_base64("a")});
     let election = json!({"name": to_base64("e")});
     let leader =
@@ -201,7 +204,7 @@ fn unary() -> Vec<Scenario> {
 }
 
 /// For each unbounded stream, a first request that gets an immediate response.
-fn open_ended() -> [(&'static str, Step); 4] {
+fn unbounded_streams() -> [(&'static str, Step); 4] {
     [
         (WATCH, watch("w")),
         (KEEP_ALIVE, renewal()),
@@ -210,7 +213,7 @@ fn open_ended() -> [(&'static str, Step); 4] {
     ]
 }
 
-/// Opens a stream from [`open_ended`] and waits for its first message.
+/// Opens a stream from [`unbounded_streams`] and waits for its first message.
 fn opening_steps(method: &str, request: Step) -> Vec<Step> {
     if is_bidirectional(method) {
         vec![request, Receive(1)]
@@ -219,7 +222,7 @@ fn opening_steps(method: &str, request: Step) -> Vec<Step> {
     }
 }
 
-fn streams(protocol: Protocol) -> Vec<Scenario> {
+fn stream_scenarios(protocol: Protocol) -> Vec<Scenario> {
     // Go discards the unread part of an HTTP/1 request when the response starts, and its first read is 512 bytes.
     let watcher_count = if protocol == Protocol::Grpc { 100 } else { 10 };
     let watchers = |count: usize, key: &str, value: Value| {
@@ -233,7 +236,8 @@ fn streams(protocol: Protocol) -> Vec<Scenario> {
         steps
     };
     let put_of_size = |size| json!({"key": to_base64("w"), "value": to_base64(&"v".repeat(size))});
-    let compacted = Send(json!({"create_request": {"key": to_base64("a"), "start_revision": "2"}}));
+    let compacted_watch =
+        Send(json!({"create_request": {"key": to_base64("a"), "start_revision": "2"}}));
     let cancel = Send(json!({"cancel_request": {}}));
     let progress = Send(json!({"progress_request": {}}));
     let unknown_election = Send(json!({"name": to_base64("nobody")}));
@@ -253,7 +257,11 @@ fn streams(protocol: Protocol) -> Vec<Scenario> {
             watchers(2, "w", put_of_size(400_000)),
         )
         .expect_success(),
-        scenario(WATCH, "compacted", [compacted, HalfClose, Receive(2), Idle]),
+        scenario(
+            WATCH,
+            "compacted",
+            [compacted_watch, HalfClose, Receive(2), Idle],
+        ),
         scenario(
             WATCH,
             "canceled",
@@ -281,10 +289,11 @@ fn streams(protocol: Protocol) -> Vec<Scenario> {
         ),
         scenario(OBSERVE, "no leader", [unknown_election, HalfClose, Idle]),
     ];
-    for (method, request) in open_ended() {
-        let opening = opening_steps(method, request);
-        let after_opening =
-            |description, step| scenario(method, description, [step]).preceded_by(opening.clone());
+    for (method, request) in unbounded_streams() {
+        let open_steps = opening_steps(method, request);
+        let after_opening = |description, step| {
+            scenario(method, description, [step]).preceded_by(open_steps.clone())
+        };
         scenarios.push(after_opening("success", Idle).expect_success());
         scenarios.push(after_opening("timeout after a message", End).with_header(TIMEOUT));
         let mut half_closed = after_opening("socket half-closed", HalfCloseSocket);
@@ -294,7 +303,7 @@ fn streams(protocol: Protocol) -> Vec<Scenario> {
     scenarios
 }
 
-fn auth() -> Vec<Scenario> {
+fn auth_scenarios() -> Vec<Scenario> {
     let user = json!({"name": "u", "password": "p"});
     let root = json!({"name": "root", "password": "secret"});
     let permission = json!({"name": "r", "perm": {"key": to_base64("a")}});
@@ -324,7 +333,7 @@ fn auth() -> Vec<Scenario> {
         success("Auth/AuthEnable", json!({})),
         success("Auth/Authenticate", root),
     ];
-    let expired = [
+    let expired_token_scenarios = [
         single_request("KV/Put", "expired token", put("a")),
         single_request(SNAPSHOT, "expired token", json!({})),
         single_request(OBSERVE, "expired token", json!({"name": to_base64("e")})),
@@ -335,12 +344,15 @@ fn auth() -> Vec<Scenario> {
             [watch("w"), HalfClose, Receive(1), Idle],
         ),
     ];
-    scenarios.extend(expired.map(|scenario| scenario.with_header(("authorization", "expired.1"))));
+    scenarios.extend(
+        expired_token_scenarios
+            .map(|scenario| scenario.with_header(("authorization", "expired.1"))),
+    );
     scenarios.push(success("Auth/AuthDisable", json!({})).with_header(ROOT));
     scenarios
 }
 
-fn membership() -> Vec<Scenario> {
+fn membership_scenarios() -> Vec<Scenario> {
     let learner = json!({"ID": "$LEARNER"});
     vec![
         success("Cluster/MemberList", json!({})),
@@ -357,20 +369,21 @@ fn membership() -> Vec<Scenario> {
     ]
 }
 
-fn graceful_stops() -> Vec<Scenario> {
+fn graceful_shutdown_scenarios() -> Vec<Scenario> {
     let stop = |(method, request)| {
         scenario(method, "graceful stop", [Terminate, Closed])
             .preceded_by(opening_steps(method, request))
     };
-    let mut scenarios: Vec<_> = open_ended().map(stop).into();
+    let mut scenarios: Vec<_> = unbounded_streams().map(stop).into();
     scenarios.push(
-        scenario("Lock/Lock", "graceful stop", [Terminate, Closed]).preceded_by(waiting_lock("9")),
+        scenario("Lock/Lock", "graceful stop", [Terminate, Closed])
+            .preceded_by(blocked_lock_steps("9")),
     );
     scenarios
 }
 
 /// Requests a lock that the election's leader holds.
-fn waiting_lock(lease: &str) -> [Step; 4] {
+fn blocked_lock_steps(lease: &str) -> [Step; 4] {
     let grant = Post("lease/grant", json!({"ID": lease, "TTL": "3600"}));
     [
         grant,
@@ -380,7 +393,7 @@ fn waiting_lock(lease: &str) -> [Step; 4] {
     ]
 }
 
-fn grpc_only() -> Vec<Scenario> {
+fn grpc_only_scenarios() -> Vec<Scenario> {
     let subtype = ("content-type", "application/grpc+proto");
     let late_read_steps = [Send(json!({})), HalfClose, Receive(1), ReadLate, End];
     let mut scenarios = vec![
@@ -410,7 +423,7 @@ fn grpc_only() -> Vec<Scenario> {
     scenarios
 }
 
-fn http1_only() -> Vec<Scenario> {
+fn http1_only_scenarios() -> Vec<Scenario> {
     let targets = [
         "GET /health",
         "GET /livez",
@@ -446,7 +459,7 @@ fn http1_only() -> Vec<Scenario> {
             "socket half-closed",
             [HalfCloseSocket, Closed],
         )
-        .preceded_by(waiting_lock("10")),
+        .preceded_by(blocked_lock_steps("10")),
         scenario(
             "POST /v3/watch",
             "invalid request in a stream",

@@ -11,7 +11,7 @@ use transport_http::net::BoxIo;
 use super::scenario::{Event, Recorder};
 
 /// Maximum size of a line in the response's head, and of a chunk.
-const BYTES_MAX: u64 = 64 << 20;
+const MAX_CHUNK_BYTES: u64 = 64 << 20;
 
 /// One request on its own connection.
 pub struct Exchange {
@@ -40,7 +40,7 @@ impl Exchange {
         reader.spawn(async move {
             let mut response = BufReader::new(from_server);
             if read_response(&mut response, &recorder).await.is_ok() {
-                recorder.line("(complete)");
+                recorder.push_line("(complete)");
                 recorder.push(Event::End);
                 let _ = tokio::io::copy(&mut response, &mut tokio::io::sink()).await;
             }
@@ -64,18 +64,18 @@ async fn read_response(
 ) -> Result<()> {
     let status_line = read_line(response).await?;
     let status = status_line.split(' ').nth(1).context("no status")?;
-    recorder.line(format!("status: {status}"));
+    recorder.push_line(format!("status: {status}"));
     let mut length = None;
     while let Some((name, value)) = read_line(response).await?.split_once(": ") {
         match &*name.to_lowercase() {
-            "location" => recorder.line(format!("location: {value}")),
+            "location" => recorder.push_line(format!("location: {value}")),
             "content-length" => length = Some(value.parse()?),
             _ => {}
         }
     }
     if let Some(length) = length {
         read_exact(response, length).await?;
-        recorder.line("body with Content-Length");
+        recorder.push_line("body with Content-Length");
         return Ok(());
     }
     loop {
@@ -85,11 +85,11 @@ async fn read_response(
         if length == 0 {
             return Ok(());
         }
-        recorder.push(describe(&chunk));
+        recorder.push(describe_chunk(&chunk));
     }
 }
 
-fn describe(chunk: &[u8]) -> Event {
+fn describe_chunk(chunk: &[u8]) -> Event {
     if chunk == b"\n" {
         return Event::Line("chunk: a newline".into());
     }
@@ -107,7 +107,7 @@ fn describe(chunk: &[u8]) -> Event {
 
 async fn read_line(response: &mut (impl AsyncBufRead + Unpin)) -> Result<String> {
     let mut line = String::new();
-    response.take(BYTES_MAX).read_line(&mut line).await?;
+    response.take(MAX_CHUNK_BYTES).read_line(&mut line).await?;
     Ok(line
         .strip_suffix("\r\n")
         .context("the line is cut off")?
@@ -115,7 +115,7 @@ async fn read_line(response: &mut (impl AsyncBufRead + Unpin)) -> Result<String>
 }
 
 async fn read_exact(response: &mut (impl AsyncBufRead + Unpin), length: u64) -> Result<Vec<u8>> {
-    ensure!(length <= BYTES_MAX, "the body is too large");
+    ensure!(length <= MAX_CHUNK_BYTES, "the body is too large");
     let mut bytes = vec![0; length as usize];
     response.read_exact(&mut bytes).await?;
     Ok(bytes)

@@ -202,13 +202,13 @@ impl Tap {
                 } else {
                     " END_STREAM"
                 };
-                recorder.line(format!("HEADERS {block}{end}"));
+                recorder.push_line(format!("HEADERS {block}{end}"));
             }
             RST_STREAM => {
-                recorder.line(format!("RST_STREAM {:?}", reason_at(0)?));
+                recorder.push_line(format!("RST_STREAM {:?}", reason_at(0)?));
                 recorder.push(Event::End);
             }
-            GOAWAY => recorder.line(format!("GOAWAY {:?}", reason_at(4)?)),
+            GOAWAY => recorder.push_line(format!("GOAWAY {:?}", reason_at(4)?)),
             SETTINGS => {
                 let mut settings: Vec<_> = payload.chunks_exact(6).collect();
                 settings.sort();
@@ -222,7 +222,7 @@ impl Tap {
             _ => {}
         }
         if kind == DATA && flags & END_STREAM != 0 {
-            recorder.line("DATA END_STREAM");
+            recorder.push_line("DATA END_STREAM");
         }
         if [DATA, HEADERS].contains(&kind) && flags & END_STREAM != 0 && self.is_half_closed {
             recorder.push(Event::End);
@@ -234,7 +234,7 @@ impl Tap {
 /// Finds the gRPC messages in a stream's DATA frames.
 #[derive(Default)]
 struct MessageParser {
-    incomplete: Vec<u8>,
+    partial_message: Vec<u8>,
     /// Whether the incomplete message started in the middle of a frame.
     started_mid_frame: bool,
 }
@@ -245,15 +245,15 @@ impl MessageParser {
         if payload.is_empty() {
             return vec!["DATA: an empty frame"];
         }
-        let mut is_continued = !self.incomplete.is_empty();
-        self.incomplete.extend(payload);
+        let mut is_continued = !self.partial_message.is_empty();
+        self.partial_message.extend(payload);
         let mut lines = Vec::new();
-        while let Some(mut length) = self.incomplete.get(1..5)
+        while let Some(mut length) = self.partial_message.get(1..5)
             && let length = 5 + length.get_u32() as usize
-            && length <= self.incomplete.len()
+            && length <= self.partial_message.len()
         {
-            self.incomplete.drain(..length);
-            let ends_mid_frame = !self.incomplete.is_empty();
+            self.partial_message.drain(..length);
+            let ends_mid_frame = !self.partial_message.is_empty();
             lines.push(if self.started_mid_frame || ends_mid_frame {
                 "DATA: a message that shares a frame"
             } else if is_continued && length <= FRAME_BYTES_MAX {

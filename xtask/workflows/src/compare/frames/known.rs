@@ -14,7 +14,7 @@ pub struct KnownDifference {
     ignored_lines: &'static [&'static str],
     /// A substring that one of node-bin's lines must contain, so that ignoring those lines does not accept every
     /// outcome.
-    required: &'static str,
+    required_line: &'static str,
     pub reason: &'static str,
 }
 
@@ -22,43 +22,43 @@ pub const ALL: &[KnownDifference] = &[
     KnownDifference {
         label_patterns: &["gRPC", "settings"],
         ignored_lines: &["INITIAL_WINDOW_SIZE", "MAX_HEADER_LIST_SIZE"],
-        required: "",
+        required_line: "",
         reason: "node-bin announces its flow-control window and its header limit, which bound its memory",
     },
     KnownDifference {
         label_patterns: &["gRPC", "late first request"],
         ignored_lines: &["(idle)"],
-        required: "",
+        required_line: "",
         reason: "a stream without a request gets its headers after 100 ms, because a client may be waiting for them",
     },
     KnownDifference {
         label_patterns: &["gRPC", "timeout after a message"],
         ignored_lines: &["HEADERS [grpc-status", "RST_STREAM"],
-        required: "grpc-status: 4",
+        required_line: "grpc-status: 4",
         reason: "at its deadline, a stream ends with the status DeadlineExceeded, which says more than a reset",
     },
     KnownDifference {
         label_patterns: &["gRPC", "Lock/Lock, graceful stop"],
         ignored_lines: &["etcdserver: server stopped"],
-        required: "",
+        required_line: "",
         reason: "a stop fails a waiting lock request immediately; a reset would claim that it had no effect",
     },
     KnownDifference {
         label_patterns: &["gRPC", "graceful stop"],
         ignored_lines: &["RST_STREAM REFUSED_STREAM"],
-        required: "",
+        required_line: "",
         reason: "a stop resets streams immediately; etcd waits for seconds, and then closes the connection",
     },
     KnownDifference {
         label_patterns: &["HTTP/1", "large"],
         ignored_lines: &["chunk: a document", "chunk: a newline"],
-        required: "",
+        required_line: "",
         reason: "a large line of a stream includes its newline, which Go's buffering puts into a chunk of its own",
     },
     KnownDifference {
         label_patterns: &["HTTP/1", "GET /metrics"],
         ignored_lines: &["chunk: not one JSON document", "Content-Length"],
-        required: "",
+        required_line: "",
         reason: "the metrics have a Content-Length; etcd divides them at arbitrary places, which no client can rely on",
     },
     KnownDifference {
@@ -69,13 +69,13 @@ pub const ALL: &[KnownDifference] = &[
             "chunk: an error",
             "(complete)",
         ],
-        required: "",
+        required_line: "",
         reason: "both servers cancel a gateway request when its socket is half-closed, but only etcd reports that",
     },
     KnownDifference {
         label_patterns: &["HTTP/1", "invalid request in a stream"],
         ignored_lines: &["status", "Content-Length", "chunk", "(complete)", "(idle)"],
-        required: "an error",
+        required_line: "an error",
         reason: "invalid JSON fails a watch or keep-alive stream; etcd silently ignores the rest of the request",
     },
 ];
@@ -85,17 +85,21 @@ pub const ALL: &[KnownDifference] = &[
 pub fn explain(label: &str, expected: &Transcript, actual: &Transcript) -> Option<Vec<usize>> {
     let mut expected = expected.clone();
     let mut actual = actual.clone();
-    let mut matched = Vec::new();
-    for (index, known) in ALL.iter().enumerate() {
-        let applies = known.label_patterns.iter().all(|text| label.contains(text))
-            && (known.required.is_empty() || actual.without(&[known.required]) != actual);
+    let mut matched_indexes = Vec::new();
+    for (index, difference) in ALL.iter().enumerate() {
+        let applies = difference
+            .label_patterns
+            .iter()
+            .all(|text| label.contains(text))
+            && (difference.required_line.is_empty()
+                || actual.without(&[difference.required_line]) != actual);
         if expected != actual && applies {
-            expected = expected.without(known.ignored_lines);
-            actual = actual.without(known.ignored_lines);
-            matched.push(index);
+            expected = expected.without(difference.ignored_lines);
+            actual = actual.without(difference.ignored_lines);
+            matched_indexes.push(index);
         }
     }
-    (expected == actual).then_some(matched)
+    (expected == actual).then_some(matched_indexes)
 }
 
 #[cfg(test)]

@@ -86,7 +86,7 @@ impl Recorder {
         self.0.send_modify(|events| events.push(event));
     }
 
-    pub fn line(&self, line: impl Into<String>) {
+    pub fn push_line(&self, line: impl Into<String>) {
         self.push(Event::Line(line.into()));
     }
 
@@ -109,7 +109,7 @@ impl Recorder {
             .await
             .is_err()
         {
-            self.line("(timed out)");
+            self.push_line("(timed out)");
         }
     }
 
@@ -129,7 +129,8 @@ impl Recorder {
     }
 }
 
-/// The lines that describe a response. Repeated lines count once, because the servers may group data differently.
+/// The lines that describe a response. Consecutive duplicates count once, because the servers may group data
+/// differently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transcript(Vec<String>);
 

@@ -178,7 +178,7 @@ impl Server<'_> {
                 (Step::Receive(_) | Step::End | Step::Closed, _) => block_on(recorder.wait(step)),
                 (Step::Idle, _) => {
                     block_on(async { sleep(IDLE_WAIT).await });
-                    recorder.line("(idle)");
+                    recorder.push_line("(idle)");
                 }
                 _ => self.run_server_step(step)?,
             }

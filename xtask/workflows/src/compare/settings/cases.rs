@@ -89,7 +89,7 @@ impl Case {
     }
 
     /// The environment of the server.
-    pub fn variables(&self, ports: &[u16]) -> Vec<(String, String)> {
+    pub fn env_vars(&self, ports: &[u16]) -> Vec<(String, String)> {
         let Source::Variables(extra) = &self.source else {
             return Vec::new();
         };

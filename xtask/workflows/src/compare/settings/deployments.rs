@@ -26,7 +26,7 @@ use anyhow::{Context, Result, bail, ensure};
 use serde_json::json;
 
 use self::{effects::Effects, invocation::Invocation, manual::Manual, recipes::Recipe};
-use super::in_parallel;
+use super::parallel_map;
 use crate::{process::Process, sandbox, workspace};
 
 /// Number of concurrent trials. They mostly wait for elections.
@@ -53,35 +53,39 @@ pub fn compare(server: &Path, filter: &str) -> Result<()> {
         recipes.len()
     );
     let started = Instant::now();
-    let expected = in_parallel(&invocations, CONCURRENCY, |invocation| {
+    let expected = parallel_map(&invocations, CONCURRENCY, |invocation| {
         let effects = collect_effects(invocation, None, server);
-        report(effects.with_context(|| format!("{}, with etcd", invocation.name)))
+        print_if_error(effects.with_context(|| format!("{}, with etcd", invocation.name)))
     });
     let expected: Option<Vec<_>> = expected.into_iter().collect();
     let expected = expected.context("an invocation does not work with etcd itself")?;
-    let mut starts = Vec::new();
+    let mut trials = Vec::new();
     for (invocation, expected) in invocations.iter().zip(&expected) {
         let first_args = 0..invocation.arguments().len().max(1);
-        starts.extend(first_args.map(|first_arg| (invocation, expected, first_arg)));
+        trials.extend(first_args.map(|first_arg| (invocation, expected, first_arg)));
     }
-    let mut outcomes = in_parallel(
-        &starts,
+    let mut outcomes = parallel_map(
+        &trials,
         CONCURRENCY,
         |&(invocation, expected, first_arg)| {
             let actual = collect_effects(invocation, Some(first_arg), server);
             let outcome = actual.and_then(|actual| ensure_same_effects(expected, &actual));
-            report(outcome.with_context(|| invocation.describe(first_arg)))
+            print_if_error(outcome.with_context(|| invocation.describe(first_arg)))
         },
     );
-    outcomes.extend(in_parallel(&recipes, CONCURRENCY, |recipe| {
+    outcomes.extend(parallel_map(&recipes, CONCURRENCY, |recipe| {
         let outcome = spawn_trial(&json!({"name": recipe.name, "server": server}));
-        report(outcome.map(drop).with_context(|| recipe.name.clone()))
+        print_if_error(outcome.map(drop).with_context(|| recipe.name.clone()))
     }));
-    let failed = outcomes.iter().filter(|outcome| outcome.is_none()).count();
-    ensure!(failed == 0, "{failed} of {} trials failed", outcomes.len());
+    let failure_count = outcomes.iter().filter(|outcome| outcome.is_none()).count();
+    ensure!(
+        failure_count == 0,
+        "{failure_count} of {} trials failed",
+        outcomes.len()
+    );
     println!(
         "{} starts have the same effects as with etcd, and {} recipes work, after {:?}",
-        starts.len(),
+        trials.len(),
         recipes.len(),
         started.elapsed()
     );
@@ -165,6 +169,6 @@ fn ensure_same_effects(expected: &Effects, actual: &Effects) -> Result<()> {
 }
 
 /// Prints a failure immediately, while the other trials continue.
-fn report<T>(outcome: Result<T>) -> Option<T> {
+fn print_if_error<T>(outcome: Result<T>) -> Option<T> {
     outcome.inspect_err(|error| println!("{error:#}\n")).ok()
 }

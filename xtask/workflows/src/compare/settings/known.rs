@@ -103,10 +103,11 @@ pub const ALL: &[KnownDifference] = &[
 
 /// Finds the known difference that covers `field` in `case`.
 pub fn find(case: &str, field: &str) -> Option<&'static KnownDifference> {
-    let matches_case =
-        |known: &&KnownDifference| known.case.is_empty() || known.case == case.trim_end();
-    let mut known = ALL.iter().filter(matches_case);
-    known.find(|known| field.starts_with(known.field))
+    let matches_case = |difference: &&KnownDifference| {
+        difference.case.is_empty() || difference.case == case.trim_end()
+    };
+    let mut candidates = ALL.iter().filter(matches_case);
+    candidates.find(|difference| field.starts_with(difference.field))
 }
 
 impl fmt::Display for KnownDifference {

@@ -82,7 +82,7 @@ impl Case {
         } else {
             flag
         };
-        let misplaced = format!("{name}: {}", if self.is_copy { permissive } else { strict });
+        let misplaced_line = format!("{name}: {}", if self.is_copy { permissive } else { strict });
         let mut lines = vec![
             format!("name: n1\ninitial-cluster: n1=https://127.0.0.1:{peer}"),
             format!("listen-client-urls: https://127.0.0.1:{client}"),
@@ -90,7 +90,7 @@ impl Case {
             format!("listen-peer-urls: https://127.0.0.1:{peer}"),
             format!("initial-advertise-peer-urls: https://127.0.0.1:{peer}"),
         ];
-        let mut line = 0;
+        let mut line_number = 0;
         for section in [TOP_LEVEL, CLIENT_SECTION, PEER_SECTION] {
             let indent = if section == TOP_LEVEL { "" } else { "  " };
             lines.extend((section != TOP_LEVEL).then(|| format!("{section}:")));
@@ -99,11 +99,11 @@ impl Case {
                 .filter(|key| key.0 == section && (self.is_copy || **key != self.key));
             lines.extend(keys.map(|(_, key, _, value, _)| format!("{indent}{key}: {value}")));
             if section == self.section {
-                lines.push(format!("{indent}{misplaced}"));
-                line = lines.join("\n").lines().count();
+                lines.push(format!("{indent}{misplaced_line}"));
+                line_number = lines.join("\n").lines().count();
             }
         }
-        (self.section != correct_section).then(|| (lines.join("\n"), line))
+        (self.section != correct_section).then(|| (lines.join("\n"), line_number))
     }
 }
 
@@ -225,7 +225,7 @@ fn admitted_clients(
         );
         Ok(is_serving)
     })?;
-    let mut admitted = Vec::new();
+    let mut admitted_clients = Vec::new();
     for identity in CLIENT_IDENTITIES.into_iter().filter(|_| is_serving) {
         let identity_file =
             |kind| (!identity.is_empty()).then(|| dir.join(format!("../{identity}.{kind}")));
@@ -245,12 +245,12 @@ fn admitted_clients(
         for (name, port) in ports {
             let url = format!("https://127.0.0.1:{port}/version");
             if block_on(client.get(&url, HeaderMap::new(), TIMEOUT, 64 << 10)).is_ok() {
-                admitted.push(format!("`{identity}` at the port for {name}"));
+                admitted_clients.push(format!("`{identity}` at the port for {name}"));
             }
         }
     }
     drop(process);
     let log = workspace::read(&log)?;
     workspace::remove_dir(dir)?;
-    Ok((is_serving.then_some(admitted), log))
+    Ok((is_serving.then_some(admitted_clients), log))
 }

@@ -80,7 +80,7 @@ fn run(case: &Case, binary: &Path, dir: &Path, ports: &[u16]) -> Result<StartOut
     command
         .args(case.arguments(ports))
         .env_clear()
-        .envs(case.variables(ports))
+        .envs(case.env_vars(ports))
         .current_dir(dir)
         .stdin(Stdio::null());
     workspace::log_to(&mut command, &dir.join("start.log"))?;

@@ -1,7 +1,7 @@
-//! Compares our file sizes with bbolt's for the same rows, using random mixes of value lengths.
+//! Compares node-bin's database file sizes with bbolt's for the same rows, using random mixes of value lengths.
 //!
-//! Loads the rows into both engines, deletes some, and defragments. Fails if our file exceeds bbolt's by more than 5 %
-//! plus 1 MiB.
+//! Loads the rows into both engines, deletes some, and defragments. Fails if node-bin's file exceeds bbolt's by more
+//! than 5 % plus 1 MiB.
 
 #[path = "../../../../../kvstore/bolt/src/tests/mixes.rs"]
 mod mixes;
@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail, ensure};
 use kvstore::bolt::{Change, Database, Defragmentation, Edit};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-use self::mixes::Mix;
+use self::mixes::SizeMix;
 use super::{CACHE_BYTES, checksum};
 use crate::{
     go_etcd::{self, GoEtcd},
@@ -35,7 +35,7 @@ pub(in crate::interop) fn compare(_: &Path, _: &GoEtcd) -> Result<()> {
     );
     for seed in 0..MIXES {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mix = Mix::draw(&mut rng);
+        let mix = SizeMix::generate(&mut rng);
         let ratios = size_ratios(&bbolt_tool, &mix, &mut rng);
         let [loaded_ratio, defragmented_ratio, bbolt_file_ratio] =
             ratios.with_context(|| format!("mix {seed}, {mix:?}"))?;
@@ -46,13 +46,13 @@ pub(in crate::interop) fn compare(_: &Path, _: &GoEtcd) -> Result<()> {
     Ok(())
 }
 
-/// Returns our size divided by bbolt's: after loading, after deletes and a defragmentation, and after our
-/// defragmentation of bbolt's file.
-fn size_ratios(bbolt_tool: &Path, mix: &Mix, rng: &mut StdRng) -> Result<[f64; 3]> {
+/// Returns node-bin's file size divided by bbolt's: after loading, after deletes and a defragmentation, and after
+/// node-bin has defragmented bbolt's file.
+fn size_ratios(bbolt_tool: &Path, mix: &SizeMix, rng: &mut StdRng) -> Result<[f64; 3]> {
     let mut puts = Batch::new();
     let mut bytes = 0;
     while bytes < BYTES_MAX && puts.len() < ROWS_MAX {
-        let length = mix.length(rng);
+        let length = mix.sample_length(rng);
         puts.push((puts.len(), Some(length)));
         bytes += length;
     }

@@ -71,7 +71,7 @@ pub fn all() -> Vec<Case> {
 
 fn faults() -> Vec<Case> {
     let mut cases = Vec::new();
-    let survivable = [
+    let recoverable_faults = [
         Private,
         LinkLocal,
         Down,
@@ -90,9 +90,9 @@ fn faults() -> Vec<Case> {
         CutsHeader,
     ];
     for lines in ["", "options use-vc"] {
-        cases.extend(survivable.map(|first| case(&[first, Public], lines, FOUND)));
-        let conclusive = [Denies, NoData, LameWithEdns, CutsData];
-        cases.extend(conclusive.map(|first| case(&[first, Public], lines, NOT_FOUND)));
+        cases.extend(recoverable_faults.map(|first| case(&[first, Public], lines, FOUND)));
+        let definitive_failures = [Denies, NoData, LameWithEdns, CutsData];
+        cases.extend(definitive_failures.map(|first| case(&[first, Public], lines, NOT_FOUND)));
     }
     let single_attempt = "options timeout:1 attempts:1";
     cases.extend([

@@ -154,7 +154,7 @@ impl NameServers {
     }
 }
 
-type Data = ZoneRecordData<Vec<u8>, Name<Vec<u8>>>;
+type Rdata = ZoneRecordData<Vec<u8>, Name<Vec<u8>>>;
 
 #[derive(Clone)]
 struct Responder {
@@ -227,14 +227,14 @@ impl Responder {
             CutsHeader => response.truncate(question_end + 3),
             CutsData => response.truncate(question_end.max(response.len() - 1)),
             Noisy => {
-                let corrupted = |offset: usize| {
+                let corrupt_at = |offset: usize| {
                     let mut message = empty.as_slice().to_vec();
                     message[offset] ^= 0x80;
                     message
                 };
                 // The ID, the response flag, and the question's name, type and class.
                 let fields = [0, 2, HEADER_BYTES + 1, question_end - 3, question_end - 1];
-                let mut messages = fields.map(corrupted).to_vec();
+                let mut messages = fields.map(corrupt_at).to_vec();
                 messages.extend([Vec::new(), response[..HEADER_BYTES].to_vec(), response]);
                 return Ok(messages);
             }
@@ -266,7 +266,7 @@ impl Responder {
             .filter(|data| [kind, Rtype::CNAME].contains(&data.rtype()))
         {
             response.push((Name::vec_from_str(&owner)?, 60, data))?;
-            if let Data::Cname(alias) = data {
+            if let Rdata::Cname(alias) = data {
                 owner = alias.cname().to_string();
             }
         }
@@ -283,12 +283,12 @@ impl Responder {
     }
 
     /// The records of all types for a name, or `None` if the name does not exist.
-    fn records(&self, owner: &str) -> Result<Option<Vec<Data>>> {
+    fn records(&self, owner: &str) -> Result<Option<Vec<Rdata>>> {
         let number = self.server.number();
         let name = Name::vec_from_str;
-        let v4 = |host| Data::A(A::from_octets(10, 0, number, host));
+        let v4 = |host| Rdata::A(A::from_octets(10, 0, number, host));
         let v6 = |first| {
-            Data::Aaaa(Aaaa::new(Ipv6Addr::new(
+            Rdata::Aaaa(Aaaa::new(Ipv6Addr::new(
                 first,
                 0xdb8,
                 0,
@@ -299,10 +299,10 @@ impl Responder {
                 number.into(),
             )))
         };
-        let srv = |host, port| Data::Srv(Srv::new(0, 0, port, host));
-        let ptr = |host| Data::Ptr(Ptr::new(host));
+        let srv = |host, port| Rdata::Srv(Srv::new(0, 0, port, host));
+        let ptr = |host| Rdata::Ptr(Ptr::new(host));
         let server_name = Name::vec_from_str(&format!("from-{number}.test"))?;
-        let alias = Data::Cname(Cname::new(server_name.clone()));
+        let alias = Rdata::Cname(Cname::new(server_name.clone()));
         Ok(Some(match owner {
             "db.corp.test" => vec![v4(1), v6(0x2001)],
             "db.corp.test.other.test" | "db.other.test" => vec![v4(2)],
@@ -321,7 +321,7 @@ impl Responder {
             "8.0.0.10.in-addr.arpa" => vec![alias, ptr(name("*.test")?), ptr(server_name)],
             _ if owner.ends_with(".ip6.arpa") => vec![ptr(server_name)],
             _ if self.server == Public => vec![v4(99)],
-            "localhost" => vec![Data::A(A::new(Ipv4Addr::LOCALHOST))],
+            "localhost" => vec![Rdata::A(A::new(Ipv4Addr::LOCALHOST))],
             "_etcd-server._tcp.cluster.test" => {
                 let host = name("localhost")?;
                 let ports = self.member_ports.get();

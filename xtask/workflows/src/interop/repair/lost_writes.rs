@@ -107,7 +107,7 @@ async fn populate(
     for value in [FIRST_VALUE, b"second", b"third"] {
         client.put("first", value).await?;
     }
-    // This row shows that all later ones come from the log.
+    // This row proves that all later rows come from the WAL.
     client.put("oldest", "value").await?;
     let mut images = Vec::new();
     let mut leases = Vec::new();
@@ -171,8 +171,8 @@ async fn apply_random_change(
 /// A transaction that creates a key as Kubernetes does. It fails if the key exists.
 fn create_txn(request: PutRequest) -> TxnRequest {
     let zero_revision = TargetUnion::ModRevision(0);
-    let absent = request::compare(&request.key, CompareResult::Equal, zero_revision);
-    request::txn_if(absent, request)
+    let key_is_absent = request::compare(&request.key, CompareResult::Equal, zero_revision);
+    request::txn_if(key_is_absent, request)
 }
 
 fn corrupt_first_entry(segment: &Path) -> Result<()> {
@@ -181,18 +181,18 @@ fn corrupt_first_entry(segment: &Path) -> Result<()> {
         .windows(FIRST_VALUE.len())
         .position(|bytes| bytes == FIRST_VALUE);
     bytes[offset.context("the log lacks the first value")?] = 0;
-    // The rest is unused, and only takes time to read.
+    // Drop the unused rest of the segment, which would only slow down reading.
     bytes.truncate(bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0) + PAGE_SIZE);
     Ok(fs::write(segment, bytes)?)
 }
 
 /// A hash of the rows of the newest state, or `None` if its structure is corrupt.
 fn hash_rows(image: &[u8]) -> Option<u64> {
-    let remains = SalvageFile::with_disk(MemoryDisk::new(image.to_vec())).ok()?;
-    let mut walk = remains.walk();
+    let salvage_file = SalvageFile::with_disk(MemoryDisk::new(image.to_vec())).ok()?;
+    let mut walk = salvage_file.walk();
     let mut hasher = DefaultHasher::new();
     walk.visit_rows(
-        *remains.bucket_list_roots().first()?,
+        *salvage_file.bucket_list_roots().first()?,
         &mut |_, key, value| (key, value).hash(&mut hasher),
     );
     (walk.gaps.is_empty() && walk.doubts.is_empty()).then(|| hasher.finish())

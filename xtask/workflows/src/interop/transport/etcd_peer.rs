@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 use transport_core::{ClusterId, MemberId, raftpb::Message};
 
-use super::{DEADLINE, json};
+use super::{WAIT_TIMEOUT, json};
 use crate::{background::BackgroundProcess, certificates::Certificates, workspace};
 
 /// The process and its events.
@@ -35,7 +35,7 @@ impl EtcdPeer {
             let files = [
                 ("-cert", &files.certificate),
                 ("-key", &files.key),
-                ("-ca", &files.authority),
+                ("-ca", &files.ca_cert),
             ];
             for (flag, path) in files {
                 command.arg(flag).arg(path);
@@ -64,7 +64,7 @@ impl EtcdPeer {
             return Ok(self.skipped_events.remove(index));
         }
         let started = Instant::now();
-        while started.elapsed() < DEADLINE {
+        while started.elapsed() < WAIT_TIMEOUT {
             let line = self.process.read_line()?;
             let event = serde_json::from_str(&line).unwrap_or(Value::String(line));
             if is_match(&event) {

@@ -1,6 +1,6 @@
 //! Raft messages as Go's `encoding/json` writes and reads `raftpb.Message`.
 //!
-//! This checks every field independently: a message that our codec has written and Go has decoded is compared by field
+//! This checks every field independently: a message that node-bin has encoded and etcd has decoded is compared by field
 //! name.
 
 use anyhow::{Context, Result};
@@ -41,18 +41,18 @@ fn entry_to_json(entry: &Entry) -> Value {
 
 fn snapshot_to_json(snapshot: &Snapshot) -> Value {
     let metadata = snapshot.metadata.clone().unwrap_or_default();
-    let members = metadata.conf_state.unwrap_or_default();
+    let conf_state = metadata.conf_state.unwrap_or_default();
     json!({
         "data": BASE64_STANDARD.encode(&snapshot.data),
         "metadata": {
             "index": metadata.index,
             "term": metadata.term,
             "conf_state": {
-                "voters": members.voters,
-                "learners": members.learners,
-                "voters_outgoing": members.voters_outgoing,
-                "learners_next": members.learners_next,
-                "auto_leave": members.auto_leave,
+                "voters": conf_state.voters,
+                "learners": conf_state.learners,
+                "voters_outgoing": conf_state.voters_outgoing,
+                "learners_next": conf_state.learners_next,
+                "auto_leave": conf_state.auto_leave,
             },
         },
     })
@@ -90,8 +90,8 @@ fn entry_from_json(value: &Value) -> Result<Entry> {
 
 fn snapshot_from_json(value: &Value) -> Result<Snapshot> {
     let metadata = &value["metadata"];
-    let members = &metadata["conf_state"];
-    let ids = |name| list(members, name, |id| id.as_u64().context("not an id"));
+    let conf_state = &metadata["conf_state"];
+    let ids = |name| list(conf_state, name, |id| id.as_u64().context("not an id"));
     Ok(Snapshot {
         data: bytes(value, "data")?,
         metadata: Some(SnapshotMetadata {
@@ -100,7 +100,7 @@ fn snapshot_from_json(value: &Value) -> Result<Snapshot> {
                 learners: ids("learners")?,
                 voters_outgoing: ids("voters_outgoing")?,
                 learners_next: ids("learners_next")?,
-                auto_leave: flag(members, "auto_leave")?,
+                auto_leave: flag(conf_state, "auto_leave")?,
             }),
             index: number(metadata, "index")?,
             term: number(metadata, "term")?,

@@ -16,7 +16,7 @@ use transport_http::{
     tls::{Tls, TlsAcceptor, TlsConnector, TlsSettings},
 };
 
-use super::DEADLINE;
+use super::WAIT_TIMEOUT;
 
 /// Maximum number of unread messages and reports.
 const CHANNEL_CAPACITY: usize = 4096;
@@ -148,7 +148,7 @@ impl LocalTransport {
 
     /// Waits for the next message.
     pub async fn recv_message(&mut self) -> Result<Message> {
-        let received = tokio::time::timeout(DEADLINE, self.messages.recv()).await;
+        let received = tokio::time::timeout(WAIT_TIMEOUT, self.messages.recv()).await;
         received
             .context("no message in time")?
             .context("the transport is stopped")
@@ -166,7 +166,7 @@ impl LocalTransport {
 
     /// Waits for the report about a sent snapshot.
     pub async fn recv_report(&mut self) -> Result<(MemberId, SnapshotStatus)> {
-        let received = tokio::time::timeout(DEADLINE, self.reports.recv()).await;
+        let received = tokio::time::timeout(WAIT_TIMEOUT, self.reports.recv()).await;
         received
             .context("no report in time")?
             .context("the transport is stopped")
@@ -184,20 +184,20 @@ impl LocalTransport {
         label: &str,
         predicate: impl Fn(f64) -> bool,
     ) -> Result<()> {
-        let reached = wait::until(name, || predicate(self.metric(name, label)));
-        tokio::time::timeout(DEADLINE, reached)
+        let condition = wait::until(name, || predicate(self.metric(name, label)));
+        tokio::time::timeout(WAIT_TIMEOUT, condition)
             .await
             .with_context(|| format!("{name} stays at {}", self.metric(name, label)))
     }
 
     /// Stops the transport and its listener.
     pub async fn stop(self) -> Result<()> {
-        let stopping = async {
+        let stop_future = async {
             self.transport.stop().await;
             self.shutdown.cancel();
             self.listener_task.await.context("the port")
         };
-        tokio::time::timeout(DEADLINE, stopping)
+        tokio::time::timeout(WAIT_TIMEOUT, stop_future)
             .await
             .context("our transport does not stop")?
     }

@@ -153,8 +153,8 @@ async fn check_streams_stay_open(local: &mut LocalTransport, cluster: &Cluster) 
     const RECEIVED_BYTES_METRIC: &str = "etcd_network_peer_received_bytes_total";
     // Messages without a sender are link heartbeats.
     const LINK_HEARTBEAT_LABEL: &str = "From=\"0\"";
-    let end = Instant::now() + OBSERVATION_PERIOD;
-    while Instant::now() < end {
+    let deadline = Instant::now() + OBSERVATION_PERIOD;
+    while Instant::now() < deadline {
         let before = local.metric(RECEIVED_BYTES_METRIC, LINK_HEARTBEAT_LABEL);
         let period = tokio::time::sleep(LINK_HEARTBEAT_TIMEOUT);
         tokio::pin!(period);

@@ -132,16 +132,16 @@ pub const CASES: &[Case] = &[
         steps: || {
             let noput = FilterType::Noput as i32;
             let nodelete = FilterType::Nodelete as i32;
-            let filtered = |filters| {
+            let watch_with_filters = |filters| {
                 Step::Create(WatchCreateRequest {
                     filters,
                     ..watch("f", "", 0)
                 })
             };
             let mut steps = vec![
-                filtered(vec![noput]),
-                filtered(vec![nodelete, 7]),
-                filtered(vec![noput, nodelete]),
+                watch_with_filters(vec![noput]),
+                watch_with_filters(vec![nodelete, 7]),
+                watch_with_filters(vec![noput, nodelete]),
                 Step::Await(3),
             ];
             steps.extend(write(vec![put("f", "1"), delete("f", ""), put("f", "2")]));
@@ -212,8 +212,8 @@ pub const CASES: &[Case] = &[
     Case {
         name: "one revision of several megabytes, whole and in fragments",
         steps: || {
-            let large = "x".repeat(1 << 20);
-            let watcher = |fragment| {
+            let large_value = "x".repeat(1 << 20);
+            let create_watcher = |fragment| {
                 Step::Create(WatchCreateRequest {
                     prev_kv: true,
                     fragment,
@@ -221,8 +221,8 @@ pub const CASES: &[Case] = &[
                 })
             };
             let mut steps: Vec<Step> =
-                write(["l1", "l2", "l3"].map(|key| put(key, &large)).into()).collect();
-            steps.extend([watcher(true), watcher(false), Step::Await(2)]);
+                write(["l1", "l2", "l3"].map(|key| put(key, &large_value)).into()).collect();
+            steps.extend([create_watcher(true), create_watcher(false), Step::Await(2)]);
             steps.extend([Step::Txn(vec![delete("l", "m")]), Step::Await(6)]);
             steps
         },

@@ -44,16 +44,16 @@ pub fn single_member(server: &Path, browser: &Browser) -> Result<()> {
 /// Five members, of which one is far from the others.
 pub fn slow_links(server: &Path, browser: &Browser) -> Result<()> {
     let mut cluster = cluster(server, 5)?;
-    let mut wires = ThrottledRelays::default();
+    let mut relays = ThrottledRelays::default();
     let port = free_ports(1)?[0];
     let distant_member = &mut cluster.members[4];
-    let relay = wires.add((Ipv4Addr::LOCALHOST, port).into());
+    let relay = relays.add((Ipv4Addr::LOCALHOST, port).into());
     let relay = relay.context("cannot open a relay")?;
     distant_member.peer_url = format!("http://{relay}");
     distant_member
         .extra_flags
         .push(format!("--listen-peer-urls=http://127.0.0.1:{port}"));
-    wires.set_shape(Some(SLOW_LINK));
+    relays.set_shape(Some(SLOW_LINK));
     cluster.run(|cluster| {
         let urls = cluster.endpoints();
         let _traffic = Traffic::start(&urls[..2]);
@@ -67,7 +67,7 @@ pub fn slow_links(server: &Path, browser: &Browser) -> Result<()> {
 pub fn kubeadm(server: &Path, browser: &Browser) -> Result<()> {
     let files = Certificates::new(&workspace::target_subdir("monitoring/kubeadm")?)?;
     let [certificate, key, authority] =
-        [&files.certificate, &files.key, &files.authority].map(|path| path.display());
+        [&files.certificate, &files.key, &files.ca_cert].map(|path| path.display());
     let mut cluster = cluster(server, 7)?;
     let ports = free_ports(cluster.members.len())?;
     for (member, port) in cluster.members.iter_mut().zip(&ports) {
@@ -92,8 +92,8 @@ pub fn kubeadm(server: &Path, browser: &Browser) -> Result<()> {
             format!("--key={key}"),
             format!("--cacert={authority}"),
         ]))?;
-        let down = format!("{} does not respond", member_name(5));
-        let expected = [["#findings", &down], ["#summary", "6 of 7 up"]];
+        let down_finding = format!("{} does not respond", member_name(5));
+        let expected = [["#findings", &down_finding], ["#summary", "6 of 7 up"]];
         browser.check("kubeadm", &cluster.members[0].client_url, &list, &expected)
     })
 }

@@ -27,7 +27,7 @@ use crate::{
     workspace::{self, parse_json},
 };
 
-const DEADLINE: Duration = Duration::from_secs(90);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between reads on each member.
 const READ_INTERVAL: Duration = Duration::from_millis(10);
@@ -110,7 +110,7 @@ pub fn run(server: &Path) -> Result<()> {
                 }
             });
         }
-        eventually(DEADLINE, || {
+        eventually(WAIT_TIMEOUT, || {
             sleep(POLL_INTERVAL);
             let data = parse_json(&http_client::get(&format!("{}/console/data", urls[0]))?)?;
             let rate = f64::from(reads.load(Relaxed))
@@ -121,25 +121,25 @@ pub fn run(server: &Path) -> Result<()> {
                 .chain([("requests", Some(0.8 * rate..=1.2 * rate))])
             {
                 let members = data["members"].as_array().into_iter().flatten();
-                let last = members.filter_map(|member| {
+                let latest_values = members.filter_map(|member| {
                     member["numbers"]["plots"][name]
                         .as_array()?
                         .last()?
                         .as_f64()
                 });
-                compare(name, &last.collect::<Vec<_>>(), &expected)?;
+                check_values(name, &latest_values.collect::<Vec<_>>(), &expected)?;
             }
             Ok(())
         })?;
         let check = |(title, query): (&str, &str)| {
             let entry = PANELS.iter().find(|(prefix, _)| title.starts_with(prefix));
             match (values(&prometheus, query)?, entry) {
-                (values, Some((_, expected))) => compare(title, &values, expected),
+                (values, Some((_, expected))) => check_values(title, &values, expected),
                 (values, None) if values.is_empty() => Ok(()),
-                (values, None) => compare(title, &values, &ZERO),
+                (values, None) => check_values(title, &values, &ZERO),
             }
         };
-        eventually(DEADLINE, || {
+        eventually(WAIT_TIMEOUT, || {
             sleep(POLL_INTERVAL);
             let errors: Vec<_> = panels
                 .clone()
@@ -151,10 +151,10 @@ pub fn run(server: &Path) -> Result<()> {
         })?;
         // Reads, and the proposals that a follower forwards, travel as entries too.
         let _puts = puts::start_light(&urls[1])?;
-        let mut encoded = panels.filter(|(title, _)| title.starts_with(ENCODED_PANEL_TITLE));
-        let (title, query) = encoded.next().context("a panel is missing")?;
-        eventually(DEADLINE, || {
-            compare(title, &values(&prometheus, query)?, &Some(0.8..=1.2))
+        let mut encoded_panels = panels.filter(|(title, _)| title.starts_with(ENCODED_PANEL_TITLE));
+        let (title, query) = encoded_panels.next().context("a panel is missing")?;
+        eventually(WAIT_TIMEOUT, || {
+            check_values(title, &values(&prometheus, query)?, &Some(0.8..=1.2))
         })?;
         println!("reads: each panel and each plot shows what its text says");
         Ok(())
@@ -173,7 +173,7 @@ fn values(prometheus: &Prometheus, query: &str) -> Result<Vec<f64>> {
     Ok(values.filter(|value: &f64| !value.is_nan()).collect())
 }
 
-fn compare(name: &str, values: &[f64], expected: &Expected) -> Result<()> {
+fn check_values(name: &str, values: &[f64], expected: &Expected) -> Result<()> {
     let is_expected = match expected {
         Some(range) => !values.is_empty() && values.iter().all(|value| range.contains(value)),
         None => values.is_empty(),

@@ -37,12 +37,12 @@ fn peers(specs: &str) -> (MemberList, Survey) {
         .collect();
     let list = MemberList::parse(&entries).unwrap();
     let respond = |(name, spec): (char, &str)| {
-        let has = |part| spec.split('+').any(|token| token == part);
+        let has_flag = |part| spec.split('+').any(|token| token == part);
         let mut members = ['a', 'b', 'c'].map(member).to_vec();
-        if has("added") {
+        if has_flag("added") {
             members[0].id = MemberId(1000);
             members[0].is_learner = true;
-        } else if has("removed") {
+        } else if has_flag("removed") {
             members.remove(0);
         }
         let state = match spec {
@@ -54,21 +54,25 @@ fn peers(specs: &str) -> (MemberList, Survey) {
                 id: 2000,
                 is_healing: false,
             }),
-            _ if has("empty") => State::Empty(BootstrapTerms {
+            _ if has_flag("empty") => State::Empty(BootstrapTerms {
                 first: "a".into(),
                 restores: false,
-                has_root_password: has("password"),
+                has_root_password: has_flag("password"),
             }),
             _ => State::Running(MemberState {
-                cluster: if has("foreign") { 8 } else { LOCAL_CLUSTER.0 },
-                is_admitted: !has("starting") && !has("opposed") && !has("yielded"),
-                is_unopposed: has("starting"),
-                is_confirmed_leader: has("leader"),
-                has_removed_asker: has("removed"),
-                has_dropped_asker: has("forced"),
-                membership_index: if has("newer") { 9 } else { 6 },
-                conflicts: has("yielded")
-                    .then(|| (peer_url(if has("to-d") { 'd' } else { 'c' }), 9))
+                cluster: if has_flag("foreign") {
+                    8
+                } else {
+                    LOCAL_CLUSTER.0
+                },
+                is_admitted: !has_flag("starting") && !has_flag("opposed") && !has_flag("yielded"),
+                is_unopposed: has_flag("starting"),
+                is_confirmed_leader: has_flag("leader"),
+                has_removed_asker: has_flag("removed"),
+                has_dropped_asker: has_flag("forced"),
+                membership_index: if has_flag("newer") { 9 } else { 6 },
+                conflicts: has_flag("yielded")
+                    .then(|| (peer_url(if has_flag("to-d") { 'd' } else { 'c' }), 9))
                     .into_iter()
                     .collect(),
                 members,
@@ -76,7 +80,7 @@ fn peers(specs: &str) -> (MemberList, Survey) {
             }),
         };
         let urls = vec![peer_url(name)];
-        let list = (!has("otherlist")).then(|| list.digest());
+        let list = (!has_flag("otherlist")).then(|| list.digest());
         (
             peer_url(name),
             Response::Report(Report {
@@ -111,7 +115,7 @@ fn plan(conditions: &str, responses: &str) -> String {
     for condition in conditions.split(' ') {
         match condition {
             "intact" | "cloned" | "removed" => {
-                let stored = StoredMember {
+                let stored_member = StoredMember {
                     member_urls: Default::default(),
                     ids: IDS,
                     peer_urls: Some(vec![peer_url(if condition == "cloned" {
@@ -122,7 +126,7 @@ fn plan(conditions: &str, responses: &str) -> String {
                     is_removed: condition == "removed",
                     membership_index: 6,
                 };
-                local.data = classify(&config, &stored).unwrap_or_default();
+                local.data = classify(&config, &stored_member).unwrap_or_default();
             }
             "empty" => (local.data, local.wal_ids) = (DataState::Empty, None),
             "damaged" => {

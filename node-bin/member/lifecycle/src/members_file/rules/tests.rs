@@ -55,7 +55,7 @@ fn decide(list: &MemberList, members: &str, states: &str) -> String {
     };
     let view = View {
         cluster: ClusterId(7),
-        local: MemberId('a'.into()),
+        local_id: MemberId('a'.into()),
         leader: Some(MemberId('a'.into())),
         is_healthy: true,
         list,
@@ -63,11 +63,15 @@ fn decide(list: &MemberList, members: &str, states: &str) -> String {
         survey: &Survey(('b'..).zip(states.chars()).map(respond).collect()),
         max_learners: 1,
     };
-    let stalled = view
+    let stalled_learners = view
         .learners()
         .filter(|learner| !view.is_live_with_same_list(learner));
     let name = |id: MemberId| id.0 as u8 as char;
-    match view.next_change(&stalled.map(|learner| learner.id).collect::<Vec<_>>()) {
+    match view.next_change(
+        &stalled_learners
+            .map(|learner| learner.id)
+            .collect::<Vec<_>>(),
+    ) {
         Ok(None) => "nothing".into(),
         Ok(Some(Change::AddLearner(_, listed))) => format!("add {}", listed.name),
         Ok(Some(Change::Promote(id))) => format!("promote {}", name(id)),
@@ -139,9 +143,9 @@ fn every_removal_has_a_reason_and_leaves_a_live_majority_that_holds_the_list() {
             let Some(removed) = decision.strip_prefix("remove ") else {
                 continue;
             };
-            let all = voters.chars().zip("r".chars().chain(states.chars()));
+            let voter_states = voters.chars().zip("r".chars().chain(states.chars()));
             let (removed_voters, rest): (Vec<_>, Vec<_>) =
-                all.partition(|(name, _)| removed.contains(*name));
+                voter_states.partition(|(name, _)| removed.contains(*name));
             let live = rest.iter().filter(|(_, kind)| *kind == 'r').count();
             let has_reason = !names.contains(removed) || removed_voters[0].1 == 'h';
             assert!(

@@ -91,17 +91,17 @@ fn ineffective_defragmentations_back_off_exponentially() {
     usage.has_alarm = true;
     let mut times = (0..100_000).filter(|second| {
         let now = Duration::from_secs(*second);
-        let shrinks = matches!(rules.next(now, usage), Some(Step::Defrag(_)));
-        if shrinks {
+        let is_defrag = matches!(rules.next(now, usage), Some(Step::Defrag(_)));
+        if is_defrag {
             rules.record_defrag(now, 900 * MB, 0);
         }
-        shrinks
+        is_defrag
     });
     assert_eq!(times.by_ref().take(4).collect::<Vec<_>>(), [0, 2, 6, 14]);
-    let late: Vec<u64> = times.skip(10).take(2).collect();
-    assert_eq!(late[1] - late[0], 3600);
+    let later_times: Vec<u64> = times.skip(10).take(2).collect();
+    assert_eq!(later_times[1] - later_times[0], 3600);
     usage.in_use = 10 * MB;
-    let step = rules.next(Duration::from_secs(late[1] + 1), usage);
+    let step = rules.next(Duration::from_secs(later_times[1] + 1), usage);
     assert_eq!(step, Some(Step::Defrag("near-quota")));
 }
 
@@ -146,7 +146,7 @@ fn retained_revisions_are_never_compacted_regardless_of_age() {
 #[test]
 fn revision_ages_carry_over_a_restart() {
     let mut member = Member::new(900, 900);
-    member.rules.ages = Ages::restored(&[(4 * MINUTE, 101), (MINUTE, 900)]);
+    member.rules.ages = Ages::from_saved(&[(4 * MINUTE, 101), (MINUTE, 900)]);
     member.usage.may_compact = true;
     member.usage.revision = 1000;
     let expected =

@@ -243,7 +243,7 @@ tls-max-version: 'TLS1.3'
 
 pub(super) fn cases() -> Vec<Case> {
     let file = |lines: &str, encoding| Source::File(lines.into(), encoding);
-    let extended = EXTRA_LINES
+    let extra_line_cases = EXTRA_LINES
         .iter()
         .map(|lines| Case::new(format!("file {lines}"), file(lines, Encoding::Utf8)));
     let encodings = [
@@ -254,14 +254,17 @@ pub(super) fn cases() -> Vec<Case> {
         ),
         ("UTF-16, big endian", Encoding::Utf16 { big_endian: true }),
     ];
-    let encoded = encodings.map(|(name, encoding)| {
+    let encoding_cases = encodings.map(|(name, encoding)| {
         Case::new(
             format!("file of {name}"),
             file("initial-cluster-token: Zürich\n", encoding),
         )
     });
-    let standalone = STANDALONE_FILES
+    let standalone_cases = STANDALONE_FILES
         .iter()
         .map(|(name, text)| Case::new(format!("file: {name}"), Source::OnlyFile(text.to_string())));
-    extended.chain(encoded).chain(standalone).collect()
+    extra_line_cases
+        .chain(encoding_cases)
+        .chain(standalone_cases)
+        .collect()
 }

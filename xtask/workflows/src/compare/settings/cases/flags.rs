@@ -448,15 +448,18 @@ const RESTART_FLAGS: &[&str] = &[
 ];
 
 pub(super) fn cases() -> Vec<Case> {
-    let extended = EXTRA_FLAGS
+    let extra_flag_cases = EXTRA_FLAGS
         .iter()
         .map(|line| Case::new(*line, Source::Flags(split_words(line))));
-    let standalone = STANDALONE_FLAGS
+    let standalone_cases = STANDALONE_FLAGS
         .iter()
         .map(|line| Case::new(format!("only {line}"), Source::OnlyFlags(split_words(line))));
-    let restarts = RESTART_FLAGS.iter().map(|line| Case {
+    let restart_cases = RESTART_FLAGS.iter().map(|line| Case {
         is_restart: true,
         ..Case::new(format!("again {line}"), Source::Flags(split_words(line)))
     });
-    extended.chain(standalone).chain(restarts).collect()
+    extra_flag_cases
+        .chain(standalone_cases)
+        .chain(restart_cases)
+        .collect()
 }

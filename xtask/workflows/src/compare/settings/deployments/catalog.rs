@@ -71,7 +71,7 @@ fn distributions() -> Vec<Invocation> {
         Invocation {
             name: "OpenShift",
             source: "openshift/cluster-etcd-operator, bindata/etcd/pod.yaml",
-            variables: "ETCD_NAME=node1 ETCD_DATA_DIR=/var/lib/etcd ETCD_INITIAL_CLUSTER=node1=https://10.0.0.1:2380".into(),
+            env_vars: "ETCD_NAME=node1 ETCD_DATA_DIR=/var/lib/etcd ETCD_INITIAL_CLUSTER=node1=https://10.0.0.1:2380".into(),
             command: format!(
                 "etcd --logger=zap --log-level=info --experimental-initial-corrupt-check=true --snapshot-count=10000
                 --initial-advertise-peer-urls=https://10.0.0.1:2380
@@ -189,7 +189,7 @@ fn charts() -> Vec<Invocation> {
         Invocation {
             name: "Cilium Cluster Mesh",
             source: "cilium/cilium, install/kubernetes/cilium/templates/clustermesh-apiserver",
-            variables: "ETCDCTL_API=3".into(),
+            env_vars: "ETCDCTL_API=3".into(),
             // An IPv6 pod. The chart also puts brackets around an IPv4 address, which current Go rejects.
             command: "/usr/bin/etcd --data-dir=/var/run/etcd --name=clustermesh-apiserver --client-cert-auth
                 --trusted-ca-file=/var/lib/etcd-secrets/ca.crt --cert-file=/var/lib/etcd-secrets/tls.crt
@@ -240,7 +240,7 @@ fn charts() -> Vec<Invocation> {
             name: "etcd's StatefulSet",
             source: "etcd-io/website, op-guide/kubernetes.md",
             // The kubelet adds variables like the last three for a Service named `etcd` that has a cluster IP.
-            variables: "ETCDCTL_ENDPOINTS=etcd-0.etcd:2379
+            env_vars: "ETCDCTL_ENDPOINTS=etcd-0.etcd:2379
                 ETCD_SERVICE_HOST=10.0.0.9 ETCD_SERVICE_PORT=2379 ETCD_PORT=tcp://10.0.0.9:2379"
                 .into(),
             command: "/usr/local/bin/etcd --name=etcd-0 --data-dir=/data --wal-dir=/data/wal
@@ -255,7 +255,7 @@ fn charts() -> Vec<Invocation> {
         Invocation {
             name: "etcd's operator",
             source: "etcd-io/etcd-operator, internal/controller/utils.go",
-            variables: format!(
+            env_vars: format!(
                 "ETCD_INITIAL_CLUSTER_STATE=new ETCD_INITIAL_CLUSTER=db-0=http://{operator}:2380
                 ETCD_DATA_DIR=/var/lib/etcd"
             ),
@@ -270,7 +270,7 @@ fn charts() -> Vec<Invocation> {
         Invocation {
             name: "Aenix's operator",
             source: "aenix-io/etcd-operator, internal/controller/factory",
-            variables: format!(
+            env_vars: format!(
                 "ETCD_INITIAL_CLUSTER_STATE=new ETCD_INITIAL_CLUSTER=db-0=https://{aenix}:2380
                 ETCD_INITIAL_CLUSTER_TOKEN=db-default"
             ),
@@ -293,7 +293,7 @@ fn containers() -> Vec<Invocation> {
             name: "Milvus",
             source: "milvus-io/milvus, deployments/docker/standalone/docker-compose.yml",
             launcher: Launcher::Docker,
-            variables: "ETCD_AUTO_COMPACTION_MODE=revision ETCD_AUTO_COMPACTION_RETENTION=1000
+            env_vars: "ETCD_AUTO_COMPACTION_MODE=revision ETCD_AUTO_COMPACTION_RETENTION=1000
                 ETCD_QUOTA_BACKEND_BYTES=4294967296 ETCD_SNAPSHOT_COUNT=50000"
                 .into(),
             command: "etcd -advertise-client-urls=http://127.0.0.1:2379 -listen-client-urls http://0.0.0.0:2379
@@ -317,7 +317,7 @@ fn containers() -> Vec<Invocation> {
         Invocation {
             name: "Patroni's Compose file",
             source: "patroni/patroni, docker-compose.yml and docker/entrypoint.sh",
-            variables: "ETCD_LISTEN_PEER_URLS=http://0.0.0.0:2380 ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379
+            env_vars: "ETCD_LISTEN_PEER_URLS=http://0.0.0.0:2380 ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379
                 ETCD_INITIAL_CLUSTER=etcd1=http://etcd1:2380 ETCD_INITIAL_CLUSTER_STATE=new
                 ETCD_INITIAL_CLUSTER_TOKEN=tutorial ETCD_UNSUPPORTED_ARCH=arm64"
                 .into(),
@@ -341,14 +341,14 @@ fn systemd_units() -> Vec<Invocation> {
         Invocation {
             name: "Debian's unit",
             source: "the Debian package etcd-server",
-            variables: "DAEMON_ARGS= ETCD_NAME=node1 ETCD_DATA_DIR=/var/lib/etcd/default".into(),
+            env_vars: "DAEMON_ARGS= ETCD_NAME=node1 ETCD_DATA_DIR=/var/lib/etcd/default".into(),
             command: "/usr/bin/etcd".into(),
             ..unit()
         },
         Invocation {
             name: "etcd's unit",
             source: "etcd-io/etcd, contrib/systemd/etcd.service",
-            variables: "ETCD_DATA_DIR=/var/lib/etcd ETCD_NAME=3d1219c7c4c5404aaa1f6d2a48adfda4".into(),
+            env_vars: "ETCD_DATA_DIR=/var/lib/etcd ETCD_NAME=3d1219c7c4c5404aaa1f6d2a48adfda4".into(),
             command: "/usr/bin/etcd".into(),
             ..unit()
         },
@@ -366,7 +366,7 @@ fn systemd_units() -> Vec<Invocation> {
         Invocation {
             name: "Kubespray",
             source: "kubernetes-sigs/kubespray, roles/etcd/templates",
-            variables: format!(
+            env_vars: format!(
                 "ETCD_DATA_DIR=/var/lib/etcd ETCD_ADVERTISE_CLIENT_URLS=https://10.0.0.1:2379
                 ETCD_INITIAL_ADVERTISE_PEER_URLS=https://10.0.0.1:2380 ETCD_INITIAL_CLUSTER_STATE=new ETCD_METRICS=basic
                 ETCD_LISTEN_CLIENT_URLS=https://10.0.0.1:2379,https://127.0.0.1:2379 ETCD_ELECTION_TIMEOUT=5000
@@ -387,7 +387,7 @@ fn systemd_units() -> Vec<Invocation> {
         Invocation {
             name: "kubeasz",
             source: "easzlab/kubeasz, roles/etcd/templates/etcd.service.j2",
-            // It has CA files without `--client-cert-auth`, and an empty `--wal-dir`.
+            // kubeasz sets CA files without `--client-cert-auth`, and an empty `--wal-dir`.
             command: format!(
                 "/opt/kube/bin/etcd --name=etcd-10.0.0.1 --cert-file={kubeasz}/etcd.pem --key-file={kubeasz}/etcd-key.pem
                 --peer-cert-file={kubeasz}/etcd.pem --peer-key-file={kubeasz}/etcd-key.pem
@@ -405,7 +405,7 @@ fn systemd_units() -> Vec<Invocation> {
         Invocation {
             name: "Autobase",
             source: "vitabaks/autobase, automation/roles/etcd/templates/etcd.conf.j2",
-            variables: "ETCD_NAME=node1 ETCD_LISTEN_CLIENT_URLS=https://10.0.0.1:2379,https://127.0.0.1:2379
+            env_vars: "ETCD_NAME=node1 ETCD_LISTEN_CLIENT_URLS=https://10.0.0.1:2379,https://127.0.0.1:2379
                 ETCD_ADVERTISE_CLIENT_URLS=https://10.0.0.1:2379 ETCD_LISTEN_PEER_URLS=https://10.0.0.1:2380
                 ETCD_INITIAL_ADVERTISE_PEER_URLS=https://10.0.0.1:2380 ETCD_INITIAL_CLUSTER_TOKEN=etcd-postgres-cluster
                 ETCD_INITIAL_CLUSTER=node1=https://10.0.0.1:2380 ETCD_INITIAL_CLUSTER_STATE=new

@@ -72,7 +72,7 @@ pub fn probe(listeners: &[Listener], identities: &Identities) -> Result<BTreeMap
                 // The peer port has no `/health`, and the metrics port has no `/version`.
                 let version = client.get(&url, "/version").await;
                 let health = client.get(&url, "/health").await;
-                (version, health, client.members(&url).await)
+                (version, health, client.list_members(&url).await)
             };
             let (version, health, members) =
                 block_on(async { timeout(REQUEST_TIMEOUT, requests).await })
@@ -137,7 +137,7 @@ impl Client {
     }
 
     /// The IDs, names and URLs of the members. The IDs depend on the cluster token.
-    async fn members(&self, url: &PeerUrl) -> Result<String> {
+    async fn list_members(&self, url: &PeerUrl) -> Result<String> {
         let io = connect(&self.http2, url).await?;
         let (mut sender, connection) = http2::handshake(TokioExecutor::new(), io).await?;
         let message = MemberListRequest { linearizable: true }.encode_to_vec();

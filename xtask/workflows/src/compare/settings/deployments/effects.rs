@@ -16,7 +16,7 @@ use transport_http::net::PeerUrl;
 use super::{
     super::start,
     clients::{self, Listener},
-    host::{self, SCRATCH, SERVER, UPSTREAM},
+    host::{self, ETCD_PATH, NODE_BIN_PATH, SCRATCH_DIR},
     invocation::{Invocation, Launcher},
 };
 use crate::{
@@ -27,7 +27,7 @@ use crate::{
 /// How long to wait for a member to start.
 const START_TIMEOUT: Duration = Duration::from_secs(90);
 /// Directories that belong to the system or to the test.
-const IGNORED_DIRS: [&str; 5] = ["/dev", "/proc", "/sys", "/usr", SCRATCH];
+const IGNORED_DIRS: [&str; 5] = ["/dev", "/proc", "/sys", "/usr", SCRATCH_DIR];
 
 /// Observations by their subject, such as `file /var/lib/etcd/member` or `socket 127.0.0.1:2379`.
 pub type Effects = BTreeMap<String, String>;
@@ -47,9 +47,9 @@ pub fn may_differ(subject: &str) -> bool {
 pub fn observe(invocation: &Invocation, first_arg: Option<usize>) -> Result<Effects> {
     let identities = host::install(invocation)?;
     let mut command = host::command(if first_arg.is_some() {
-        SERVER
+        NODE_BIN_PATH
     } else {
-        UPSTREAM
+        ETCD_PATH
     });
     if first_arg.is_some() && invocation.launcher == Launcher::Docker {
         command.arg0("etcd").arg(invocation.program());
@@ -58,19 +58,19 @@ pub fn observe(invocation: &Invocation, first_arg: Option<usize>) -> Result<Effe
     }
     command
         .args(invocation.reordered_args(first_arg.unwrap_or(0)))
-        .envs(invocation.variables())
+        .envs(invocation.env_vars())
         .current_dir(invocation.working_directory.unwrap_or("/"));
-    let notify_path = format!("{SCRATCH}/notify");
+    let notify_path = format!("{SCRATCH_DIR}/notify");
     let systemd = UnixDatagram::bind(&notify_path)?;
     if invocation.launcher == Launcher::Systemd {
         command.env("NOTIFY_SOCKET", notify_path);
     }
     let installed_files = file_modes()?;
-    let mut others = start_other_members(invocation)?;
+    let mut other_members = start_other_members(invocation)?;
     let mut member = Member::start(&mut command, "member")?;
     let log = member.wait_until_ready()?;
-    for other in &mut others {
-        other.wait_until_ready()?;
+    for other_member in &mut other_members {
+        other_member.wait_until_ready()?;
     }
 
     let mut effects = Effects::new();
@@ -112,7 +112,7 @@ struct Member {
 
 impl Member {
     fn start(command: &mut Command, name: &str) -> Result<Member> {
-        let log = PathBuf::from(format!("{SCRATCH}/{name}.log"));
+        let log = PathBuf::from(format!("{SCRATCH_DIR}/{name}.log"));
         workspace::log_to(command.stdin(Stdio::null()), &log)?;
         let process = Process::start(command)?;
         Ok(Member { process, log })
@@ -156,7 +156,7 @@ fn start_other_members(invocation: &Invocation) -> Result<Vec<Member>> {
         })
         .map(|(name, url)| {
             let client_url = format!("http://{}:2379", PeerUrl::parse(url)?.host());
-            let mut command = host::command(UPSTREAM);
+            let mut command = host::command(ETCD_PATH);
             command
                 .args(["--name", name])
                 .args(["--listen-peer-urls", url])
@@ -164,7 +164,7 @@ fn start_other_members(invocation: &Invocation) -> Result<Vec<Member>> {
                 .args(["--listen-client-urls", &client_url])
                 .args(["--advertise-client-urls", &client_url])
                 .args(&shared_flags)
-                .current_dir(SCRATCH);
+                .current_dir(SCRATCH_DIR);
             Member::start(&mut command, name)
         })
         .collect()

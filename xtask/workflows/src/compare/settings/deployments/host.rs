@@ -17,11 +17,11 @@ use super::invocation::Invocation;
 use crate::{sandbox, workspace};
 
 /// The path of node-bin. The links `etcd`, `etcdctl` and `etcdutl` are in the same directory.
-pub const SERVER: &str = "/usr/local/bin/node-bin";
+pub const NODE_BIN_PATH: &str = "/usr/local/bin/node-bin";
 /// The path of upstream etcd.
-pub const UPSTREAM: &str = "/usr/local/upstream/etcd";
+pub const ETCD_PATH: &str = "/usr/local/upstream/etcd";
 /// The directory for logs and other files of the test itself.
-pub const SCRATCH: &str = "/trial";
+pub const SCRATCH_DIR: &str = "/trial";
 /// The address of the member, to which all host names resolve.
 pub const ADDRESS: &str = "10.0.0.1";
 /// The other addresses of this machine. They stand for other machines in the manual.
@@ -43,15 +43,15 @@ pub fn check_supported() -> Result<()> {
 }
 
 /// Turns this sandbox into a freshly installed machine.
-pub fn enter(server: &Path, upstream: &Path) -> Result<()> {
+pub fn enter(server: &Path, etcd: &Path) -> Result<()> {
     sandbox::set_up()?;
     workspace::run(workspace::command("sh -ec").arg(network_script()))?;
     rustix::system::sethostname(HOSTNAME.as_bytes()).context("cannot set the host name")?;
-    sandbox::enter_empty_root(&[(server, SERVER), (upstream, UPSTREAM)])?;
+    sandbox::enter_empty_root(&[(server, NODE_BIN_PATH), (etcd, ETCD_PATH)])?;
     for name in ["etcd", "etcdctl", "etcdutl"] {
-        symlink("node-bin", Path::new(SERVER).with_file_name(name))?;
+        symlink("node-bin", Path::new(NODE_BIN_PATH).with_file_name(name))?;
     }
-    for directory in [SCRATCH, "/root", "/run", "/tmp", "/var/lib"] {
+    for directory in [SCRATCH_DIR, "/root", "/run", "/tmp", "/var/lib"] {
         workspace::create_dir(Path::new(directory))?;
     }
     symlink("/run", "/var/run")?;
@@ -110,7 +110,7 @@ pub fn install(invocation: &Invocation) -> Result<Identities> {
     }
     let mut identities = Identities::new();
     for (index, (name, authority)) in authorities.iter().enumerate() {
-        let path = format!("{SCRATCH}/client-{index}");
+        let path = format!("{SCRATCH_DIR}/client-{index}");
         issue_certificate(
             authority,
             &[],
@@ -129,8 +129,8 @@ pub fn issue_certificate(
     certificate: &str,
     key: &str,
 ) -> Result<()> {
-    let local = ["localhost", "127.0.0.1", "::1", ADDRESS];
-    let names = [names, &local, &EXTRA_ADDRESSES].concat();
+    let local_names = ["localhost", "127.0.0.1", "::1", ADDRESS];
+    let names = [names, &local_names, &EXTRA_ADDRESSES].concat();
     let params = CertificateParams::new(names.into_iter().map(String::from).collect::<Vec<_>>())?;
     let (certificate_pem, key_pem) = authority.sign(params, LEAF.key_algorithm);
     write(certificate, &certificate_pem)?;

@@ -22,7 +22,7 @@ pub struct Invocation {
     pub source: &'static str,
     pub launcher: Launcher,
     /// Whitespace-separated `NAME=value` pairs.
-    pub variables: String,
+    pub env_vars: String,
     /// The program and its arguments.
     pub command: String,
     /// The content of the file that `--config-file` names.
@@ -49,22 +49,22 @@ impl Invocation {
     /// The command-line arguments, with the one at index `first_arg` moved to the front.
     pub fn reordered_args(&self, first_arg: usize) -> Vec<&str> {
         let mut arguments = self.arguments();
-        if let Some(moved) = arguments.get_mut(..=first_arg) {
-            moved.rotate_right(1);
+        if let Some(leading_args) = arguments.get_mut(..=first_arg) {
+            leading_args.rotate_right(1);
         }
         arguments.concat()
     }
 
     /// The environment, in order: a later value overrides an earlier one.
-    pub fn variables(&self) -> impl Iterator<Item = (&str, &str)> {
-        let assignments = self.variables.split_whitespace();
+    pub fn env_vars(&self) -> impl Iterator<Item = (&str, &str)> {
+        let assignments = self.env_vars.split_whitespace();
         assignments.filter_map(|assignment| assignment.split_once('='))
     }
 
     /// All settings by their flag names, wherever they are given. The host is prepared from these.
     pub fn settings(&self) -> BTreeMap<String, String> {
         let mut settings = BTreeMap::new();
-        for (name, value) in self.variables() {
+        for (name, value) in self.env_vars() {
             if let Some(name) = name.strip_prefix("ETCD_") {
                 settings.insert(name.to_lowercase().replace('_', "-"), value.into());
             }

@@ -91,7 +91,7 @@ impl Manual {
                 .collect();
             match candidates[..] {
                 [] => {}
-                [only] => return Ok(only),
+                [command] => return Ok(command),
                 _ => bail!("several commands in the manual start with `{prefix}`: {candidates:?}"),
             }
         }
@@ -144,8 +144,8 @@ impl Manual {
     /// The first code block of a page that contains `text`.
     fn block(&self, page: &str, text: &str) -> Result<&str> {
         let mut blocks = self.blocks.iter();
-        let found = blocks.find(|(name, block)| name == page && block.contains(text));
-        Ok(&found
+        let entry = blocks.find(|(name, block)| name == page && block.contains(text));
+        Ok(&entry
             .with_context(|| format!("{page} has no block with `{text}`"))?
             .1)
     }
@@ -158,7 +158,7 @@ fn systemd_invocation(unit: &str, environment_file: &str) -> Result<Invocation> 
     let command = values("ExecStart=").next_back().context("no ExecStart")?;
     Ok(Invocation {
         launcher: Launcher::Systemd,
-        variables: variables.join(" "),
+        env_vars: variables.join(" "),
         command: command.replace("$DAEMON_ARGS", ""),
         directories: &["/var/lib/etcd"],
         ..Invocation::default()
@@ -190,7 +190,7 @@ mod tests {
         manual.invocations().unwrap();
         let prefixes = recipes.iter().flat_map(Recipe::commands);
         let prefixes = prefixes.chain(COMPARED_COMMANDS.map(|(_, prefix, _)| prefix));
-        let tested: Vec<_> = prefixes
+        let tested_commands: Vec<_> = prefixes
             .map(|prefix| manual.command(prefix).unwrap())
             .collect();
         let runs_node_bin = |command: &str| {
@@ -199,11 +199,12 @@ mod tests {
                 || command.contains("etcdctl ")
                 || command.contains("etcdutl ")
         };
-        let mut untested: Vec<_> = manual.commands.iter().map(String::as_str).collect();
-        untested.retain(|command| runs_node_bin(command) && !tested.contains(command));
+        let mut untested_commands: Vec<_> = manual.commands.iter().map(String::as_str).collect();
+        untested_commands
+            .retain(|command| runs_node_bin(command) && !tested_commands.contains(command));
         assert!(
-            untested.is_empty(),
-            "add these to a script in compare/settings/deployments/recipes: {untested:#?}"
+            untested_commands.is_empty(),
+            "add these to a script in compare/settings/deployments/recipes: {untested_commands:#?}"
         );
     }
 }

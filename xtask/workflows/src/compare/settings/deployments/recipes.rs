@@ -10,7 +10,7 @@ use anyhow::{Result, ensure};
 use testkit::authority::Authority;
 
 use super::{
-    host::{self, SCRATCH, UPSTREAM},
+    host::{self, ETCD_PATH, SCRATCH_DIR},
     manual::Manual,
 };
 use crate::{process::Process, workspace};
@@ -52,7 +52,7 @@ impl Recipe {
 
     /// Runs the script on this sandbox's [`host`].
     pub fn run(&self, manual: &Manual) -> Result<()> {
-        let scratch = |name: &str| format!("{SCRATCH}/{name}");
+        let scratch = |name: &str| format!("{SCRATCH_DIR}/{name}");
         let authority = Authority::new("recipes");
         host::write(&scratch("ca.crt"), &authority.pem())?;
         host::issue_certificate(&authority, &[], &scratch("tls.crt"), &scratch("tls.key"))?;
@@ -75,11 +75,11 @@ impl Recipe {
         for prefix in self.commands() {
             bash.args([prefix, manual.command(prefix)?]);
         }
-        bash.envs([("SCRATCH", SCRATCH), ("UPSTREAM", UPSTREAM)])
+        bash.envs([("SCRATCH", SCRATCH_DIR), ("UPSTREAM", ETCD_PATH)])
             .env("KUBEADM_COMMAND", manual.kubeadm_command()?)
             .current_dir("/root")
             .stdin(Stdio::null());
-        let transcript = Path::new(SCRATCH).join("transcript");
+        let transcript = Path::new(SCRATCH_DIR).join("transcript");
         workspace::log_to(&mut bash, &transcript)?;
         let status = Process::start(&mut bash)?.wait(SCRIPT_TIMEOUT);
         let transcript = workspace::read(&transcript)?;

@@ -7,24 +7,24 @@ use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
 /// Maximum number of comparisons and operations in a transaction, including nested ones. The limit is raised if
 /// `--max-txn-ops` allows more than this in a transaction without nesting. A request within the default size limit
 /// cannot hold this many valid operations.
-const PARTS_MAX: usize = 1 << 18;
+const MAX_TOTAL_OPS: usize = 1 << 18;
 
 /// Checks the number of comparisons and operations in an encoded transaction. Malformed input is left for the decoder
 /// to report.
 pub fn encoded_txn(txn: &[u8], ops_max: usize) -> Result<(), ApplyError> {
-    let mut remaining = PARTS_MAX.max(ops_max.saturating_mul(3));
+    let mut remaining = MAX_TOTAL_OPS.max(ops_max.saturating_mul(3));
     if txn.len() / 2 <= remaining {
         return Ok(());
     }
-    let mut unread = vec![txn];
-    while let Some(txn) = unread.pop() {
+    let mut pending_txns = vec![txn];
+    while let Some(txn) = pending_txns.pop() {
         for (number, part) in length_delimited_fields(txn) {
             remaining = remaining.checked_sub(1).ok_or(ApplyError::TooManyOps)?;
             // Fields 2 and 3 are the success and failure lists. Field 4 of an operation is a nested transaction.
             if let 2 | 3 = number {
                 let nested = length_delimited_fields(part)
                     .filter(|(number, txn)| *number == 4 && !txn.is_empty());
-                unread.extend(nested.map(|(_, txn)| txn));
+                pending_txns.extend(nested.map(|(_, txn)| txn));
             }
         }
     }
@@ -58,15 +58,15 @@ mod tests {
     }
 
     #[test]
-    fn parts_count_at_any_depth_and_large_values_do_not() {
+    fn ops_at_any_depth_count_toward_the_limit_but_large_values_do_not() {
         let empty = |count| field(2, vec![]).repeat(count);
-        assert_eq!(encoded_txn(&empty(PARTS_MAX), 128), Ok(()));
-        let many = empty(PARTS_MAX + 1);
-        assert_eq!(encoded_txn(&many, PARTS_MAX), Ok(()));
-        let after_varint_field = [vec![9 << 3, 1], many.clone()].concat();
-        let nested = field(3, field(4, many.clone()));
-        let put = field(2, field(2, field(2, many.clone())));
-        for txn in [many, after_varint_field, nested] {
+        assert_eq!(encoded_txn(&empty(MAX_TOTAL_OPS), 128), Ok(()));
+        let too_many_ops = empty(MAX_TOTAL_OPS + 1);
+        assert_eq!(encoded_txn(&too_many_ops, MAX_TOTAL_OPS), Ok(()));
+        let after_varint_field = [vec![9 << 3, 1], too_many_ops.clone()].concat();
+        let nested = field(3, field(4, too_many_ops.clone()));
+        let put = field(2, field(2, field(2, too_many_ops.clone())));
+        for txn in [too_many_ops, after_varint_field, nested] {
             assert_eq!(encoded_txn(&txn, 128), Err(ApplyError::TooManyOps));
         }
         assert_eq!(encoded_txn(&put, 128), Ok(()));

@@ -15,7 +15,7 @@ use std::{
 /// A full list grows by its length divided by this number, subject to the minimums below. Doubling would leave a
 /// quarter of the memory unused on average.
 const GROWTH_DIVISOR: usize = 8;
-const GROWTH_NAMES_MIN: usize = 4;
+const GROWTH_KEYS_MIN: usize = 4;
 const GROWTH_BYTES_MIN: usize = 64;
 /// Lists up to this length are searched by counting the entries of `heads` that are smaller than the target. That is
 /// faster than a binary search, because there are no branches to mispredict.
@@ -23,7 +23,7 @@ const MAX_LINEAR_SEARCH_LEN: usize = 256;
 
 /// A sorted list of distinct byte strings.
 #[derive(Debug, Default)]
-pub(crate) struct Names {
+pub(crate) struct PackedKeys {
     /// The common prefix, followed by the remainder of each string.
     bytes: Vec<u8>,
     prefix_len: usize,
@@ -31,14 +31,14 @@ pub(crate) struct Names {
     heads: Vec<u32>,
 }
 
-/// One string of [`Names`].
+/// One string of [`PackedKeys`].
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct NameRef<'n> {
+pub(crate) struct KeyRef<'n> {
     prefix: &'n [u8],
     rest: &'n [u8],
 }
 
-impl NameRef<'_> {
+impl KeyRef<'_> {
     pub(crate) fn to_vec(self) -> Vec<u8> {
         [self.prefix, self.rest].concat()
     }
@@ -49,7 +49,7 @@ impl NameRef<'_> {
     }
 }
 
-impl Names {
+impl PackedKeys {
     /// Returns the number of strings.
     pub(crate) fn len(&self) -> usize {
         self.ends.len()
@@ -66,10 +66,10 @@ impl Names {
     }
 
     /// Returns the string at the given index.
-    pub(crate) fn get(&self, index: usize) -> NameRef<'_> {
-        NameRef {
+    pub(crate) fn get(&self, index: usize) -> KeyRef<'_> {
+        KeyRef {
             prefix: &self.bytes[..self.prefix_len],
-            rest: &self.bytes[self.extent(index)],
+            rest: &self.bytes[self.suffix_range(index)],
         }
     }
 
@@ -80,15 +80,15 @@ impl Names {
         }
     }
 
-    fn extent(&self, index: usize) -> Range<usize> {
+    fn suffix_range(&self, index: usize) -> Range<usize> {
         self.start(index)..self.ends[index] as usize
     }
 
     /// Searches for a string. Returns `Ok` with its index, or `Err` with the index where it would be inserted.
-    pub(crate) fn search(&self, name: &[u8]) -> Result<usize, usize> {
+    pub(crate) fn search(&self, key: &[u8]) -> Result<usize, usize> {
         let prefix = &self.bytes[..self.prefix_len];
-        let Some(rest) = name.strip_prefix(prefix) else {
-            return Err(if name < prefix { 0 } else { self.len() });
+        let Some(rest) = key.strip_prefix(prefix) else {
+            return Err(if key < prefix { 0 } else { self.len() });
         };
         let target_head = head(rest);
         let from = self.partition_point(|head| head < target_head);
@@ -96,14 +96,14 @@ impl Names {
             return Err(from);
         }
         // The first string whose four-byte head matches is usually the one being searched for.
-        let (mut from, mut to) = match self.bytes[self.extent(from)].cmp(rest) {
+        let (mut from, mut to) = match self.bytes[self.suffix_range(from)].cmp(rest) {
             Ordering::Less => (from + 1, self.partition_point(|head| head <= target_head)),
             Ordering::Equal => return Ok(from),
             Ordering::Greater => return Err(from),
         };
         while from < to {
             let middle = from + (to - from) / 2;
-            match self.bytes[self.extent(middle)].cmp(rest) {
+            match self.bytes[self.suffix_range(middle)].cmp(rest) {
                 Ordering::Less => from = middle + 1,
                 Ordering::Equal => return Ok(middle),
                 Ordering::Greater => to = middle,
@@ -127,20 +127,20 @@ impl Names {
 
     /// Returns the index range of the strings between two bounds.
     pub(crate) fn index_range(&self, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Range<usize> {
-        let lower_bound = |name| self.search(name).unwrap_or_else(|index| index);
-        let upper_bound = |name| {
-            self.search(name)
+        let lower_bound = |key| self.search(key).unwrap_or_else(|index| index);
+        let upper_bound = |key| {
+            self.search(key)
                 .map_or_else(|index| index, |index| index + 1)
         };
         let from = match from {
             Bound::Unbounded => 0,
-            Bound::Included(name) => lower_bound(name),
-            Bound::Excluded(name) => upper_bound(name),
+            Bound::Included(key) => lower_bound(key),
+            Bound::Excluded(key) => upper_bound(key),
         };
         let to = match to {
             Bound::Unbounded => self.len(),
-            Bound::Included(name) => upper_bound(name),
-            Bound::Excluded(name) => lower_bound(name),
+            Bound::Included(key) => upper_bound(key),
+            Bound::Excluded(key) => lower_bound(key),
         };
         from..to.max(from)
     }
@@ -154,18 +154,18 @@ impl Names {
     }
 }
 
-impl Names {
+impl PackedKeys {
     /// Inserts a string at the index that [`Self::search`] returned.
-    pub(crate) fn insert(&mut self, index: usize, name: &[u8]) {
+    pub(crate) fn insert(&mut self, index: usize, key: &[u8]) {
         if self.len() == 0 {
-            self.bytes = name.to_vec();
-            self.prefix_len = name.len();
+            self.bytes = key.to_vec();
+            self.prefix_len = key.len();
         }
-        let shared = common_len(&self.bytes[..self.prefix_len], name);
+        let shared = common_prefix_len(&self.bytes[..self.prefix_len], key);
         if shared < self.prefix_len {
             self.shorten_prefix(shared);
         }
-        let rest = &name[shared..];
+        let rest = &key[shared..];
         let offset = self.start(index);
         let len = self.bytes.len();
         reserve(&mut self.bytes, rest.len(), GROWTH_BYTES_MIN);
@@ -187,7 +187,7 @@ impl Names {
         for index in 0..self.len() {
             let start = bytes.len();
             bytes.extend_from_slice(&self.bytes[new_len..self.prefix_len]);
-            bytes.extend_from_slice(&self.bytes[self.extent(index)]);
+            bytes.extend_from_slice(&self.bytes[self.suffix_range(index)]);
             self.heads[index] = head(&bytes[start..]);
             ends.push(bytes.len() as u32);
         }
@@ -197,14 +197,15 @@ impl Names {
     }
 
     /// Copies the strings at the given ascending indexes into a new list with no spare capacity.
-    pub(crate) fn select(&self, indexes: impl Iterator<Item = usize> + Clone) -> Names {
+    pub(crate) fn select(&self, indexes: impl Iterator<Item = usize> + Clone) -> PackedKeys {
         let (Some(first), Some(last)) = (indexes.clone().next(), indexes.clone().last()) else {
-            return Names::default();
+            return PackedKeys::default();
         };
         // The strings are sorted, so any prefix shared by the first and last is shared by all of them.
-        let first = &self.bytes[self.extent(first)];
-        let extra_prefix_len = common_len(first, &self.bytes[self.extent(last)]);
-        let suffixes = indexes.map(|index| &self.bytes[self.extent(index)][extra_prefix_len..]);
+        let first = &self.bytes[self.suffix_range(first)];
+        let extra_prefix_len = common_prefix_len(first, &self.bytes[self.suffix_range(last)]);
+        let suffixes =
+            indexes.map(|index| &self.bytes[self.suffix_range(index)][extra_prefix_len..]);
         let prefix_len = self.prefix_len + extra_prefix_len;
         let len = prefix_len + suffixes.clone().map(<[u8]>::len).sum::<usize>();
         let mut bytes = Vec::with_capacity(len);
@@ -218,7 +219,7 @@ impl Names {
             ends.push(bytes.len() as u32);
             heads.push(head(rest));
         }
-        Names {
+        PackedKeys {
             bytes,
             prefix_len,
             ends,
@@ -229,7 +230,7 @@ impl Names {
 
 /// Inserts an element, growing a full list by less than [`Vec::insert`] would.
 pub(crate) fn insert<T>(list: &mut Vec<T>, index: usize, element: T) {
-    reserve(list, 1, GROWTH_NAMES_MIN);
+    reserve(list, 1, GROWTH_KEYS_MIN);
     list.insert(index, element);
 }
 
@@ -253,7 +254,7 @@ fn head(rest: &[u8]) -> u32 {
 }
 
 /// Returns the length of the common prefix.
-pub(crate) fn common_len(a: &[u8], b: &[u8]) -> usize {
+pub(crate) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
@@ -265,7 +266,7 @@ mod tests {
 
     use super::*;
 
-    fn name() -> impl Strategy<Value = Vec<u8>> {
+    fn key_strategy() -> impl Strategy<Value = Vec<u8>> {
         let tail = proptest::collection::vec(prop_oneof![Just(0), Just(b'a'), Just(255)], 0..12);
         (
             prop_oneof![Just(""), Just("shared"), Just("shared/longer/")],
@@ -274,38 +275,38 @@ mod tests {
             .prop_map(|(prefix, tail)| [prefix.as_bytes(), &tail].concat())
     }
 
-    fn to_vecs(names: &Names) -> Vec<Vec<u8>> {
-        (0..names.len())
-            .map(|index| names.get(index).to_vec())
+    fn to_vecs(keys: &PackedKeys) -> Vec<Vec<u8>> {
+        (0..keys.len())
+            .map(|index| keys.get(index).to_vec())
             .collect()
     }
 
     proptest! {
         #[test]
-        fn names_behave_like_a_sorted_set(
-            inserted in proptest::collection::vec(name(), 0..60),
-            looked_for in proptest::collection::vec(name(), 1..20),
+        fn packed_keys_behave_like_a_sorted_set(
+            inserted_keys in proptest::collection::vec(key_strategy(), 0..60),
+            search_keys in proptest::collection::vec(key_strategy(), 1..20),
         ) {
-            let mut names = Names::default();
+            let mut keys = PackedKeys::default();
             let mut model = BTreeSet::new();
-            for name in inserted {
-                let found = names.search(&name);
-                prop_assert_eq!(found.is_ok(), model.contains(&name));
+            for key in inserted_keys {
+                let found = keys.search(&key);
+                prop_assert_eq!(found.is_ok(), model.contains(&key));
                 if let Err(index) = found {
-                    names.insert(index, &name);
-                    model.insert(name);
+                    keys.insert(index, &key);
+                    model.insert(key);
                 }
             }
             let model: Vec<_> = model.into_iter().collect();
-            prop_assert_eq!(to_vecs(&names), &model[..]);
-            for name in &looked_for {
-                prop_assert_eq!(names.search(name), model.binary_search(name));
+            prop_assert_eq!(to_vecs(&keys), &model[..]);
+            for key in &search_keys {
+                prop_assert_eq!(keys.search(key), model.binary_search(key));
             }
-            let odd = names.select((0..names.len()).filter(|index| index % 2 == 1));
+            let odd = keys.select((0..keys.len()).filter(|index| index % 2 == 1));
             let expected: Vec<_> = model.iter().skip(1).step_by(2).cloned().collect();
             prop_assert_eq!(to_vecs(&odd), &expected[..]);
-            for name in &looked_for {
-                prop_assert_eq!(odd.search(name), expected.binary_search(name));
+            for key in &search_keys {
+                prop_assert_eq!(odd.search(key), expected.binary_search(key));
             }
         }
     }

@@ -177,8 +177,8 @@ fn an_etcd_3_5_consistent_index_may_lag_behind_the_snapshot() {
             bolt_file(&[("cluster", vec![version]), ("meta", vec![index])]),
         )
         .unwrap();
-        let prepared = prepare_received(&path, &snapshot_at(9));
-        assert_eq!(prepared.is_ok(), accepted, "{prepared:?}");
+        let result = prepare_received(&path, &snapshot_at(9));
+        assert_eq!(result.is_ok(), accepted, "{result:?}");
         if accepted {
             let view = BoltBackend::open(&path, 1 << 20).unwrap().view().unwrap();
             let index = view.get(Bucket::Meta, b"consistent_index").unwrap();
@@ -218,9 +218,13 @@ fn before_3_5_the_membership_comes_from_the_v2store_document() {
     assert_eq!(fewer_members, v2store::parse(&reduced_document).unwrap());
     assert_eq!(fewer_members.members().len(), 2);
     // From 3.5 on the database is authoritative.
-    let newer = load("go36-snapshot.db", &reduced_document).unwrap();
-    assert!(newer.member(MemberId(0x0628_170c_800d_bcee)).is_some());
-    assert_eq!(newer, load("go36-snapshot.db", &[]).unwrap());
+    let membership_3_6 = load("go36-snapshot.db", &reduced_document).unwrap();
+    assert!(
+        membership_3_6
+            .member(MemberId(0x0628_170c_800d_bcee))
+            .is_some()
+    );
+    assert_eq!(membership_3_6, load("go36-snapshot.db", &[]).unwrap());
     assert!(matches!(
         load("go34.db", b"{"),
         Err(ReceivedError::Document(_))

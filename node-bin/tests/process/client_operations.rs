@@ -13,7 +13,7 @@ use crate::{
 
 /// Starts a member, and returns it with a client for it.
 pub(crate) fn client_and_member() -> (Client, MemberProcess) {
-    let member = MemberProcess::fresh(&["--bcrypt-cost=4"]);
+    let member = MemberProcess::start_in_temp_dir(&["--bcrypt-cost=4"]);
     (client([member.ports.client]), member)
 }
 
@@ -41,8 +41,8 @@ async fn a_rejected_watch_fails_with_the_cause() {
     let (anonymous, member) = client_and_member();
     enable_auth(&anonymous).await;
     let nobody = client_for_user("nobody", member.ports.client);
-    let mut raw = watch_from_first_revision(&nobody);
-    assert!(raw.next().await.unwrap().canceled);
+    let mut raw_watch = watch_from_first_revision(&nobody);
+    assert!(raw_watch.next().await.unwrap().canceled);
     for error in [
         nobody.watch_prefix("k").await.unwrap_err(),
         nobody.key("k").watch().await.unwrap_err(),
@@ -50,7 +50,7 @@ async fn a_rejected_watch_fails_with_the_cause() {
             .try_next()
             .await
             .unwrap_err(),
-        raw.next().await.unwrap_err(),
+        raw_watch.next().await.unwrap_err(),
     ] {
         assert!(error.to_string().ends_with("permission denied"), "{error}");
         assert!(!error.is_transient() && !error.is_compacted());
@@ -79,9 +79,9 @@ async fn a_compacted_watch_fails_with_the_cause() {
         assert!(lagging_watch.next().await.unwrap_err().is_compacted());
     }
 
-    let mut raw = watch_from_first_revision(&client);
-    assert_eq!(raw.next().await.unwrap().compact_revision, revision);
-    assert!(raw.next().await.unwrap_err().is_compacted());
+    let mut raw_watch = watch_from_first_revision(&client);
+    assert_eq!(raw_watch.next().await.unwrap().compact_revision, revision);
+    assert!(raw_watch.next().await.unwrap_err().is_compacted());
 
     let responses = watch_from_first_revision(&client).collect::<Vec<_>>();
     let responses = timeout(WAIT_TIMEOUT, responses).await.unwrap();
@@ -191,13 +191,16 @@ async fn a_list_and_its_watch_see_each_write_once() {
         }
     });
     next_events(&mut first_write).await;
-    let (mut observed, mut watch) = client.list_and_watch("k").await.unwrap();
-    while observed.len() < WRITES {
+    let (mut observed_kvs, mut watch) = client.list_and_watch("k").await.unwrap();
+    while observed_kvs.len() < WRITES {
         let response = timeout(WAIT_TIMEOUT, watch.try_next()).await.unwrap();
         let events = response.unwrap().unwrap().events;
-        observed.extend(events.into_iter().filter_map(|event| event.kv));
+        observed_kvs.extend(events.into_iter().filter_map(|event| event.kv));
     }
-    assert_eq!(keys(&observed), (0..WRITES).map(name).collect::<Vec<_>>());
+    assert_eq!(
+        keys(&observed_kvs),
+        (0..WRITES).map(name).collect::<Vec<_>>()
+    );
     writes.await.unwrap();
 }
 
@@ -207,8 +210,8 @@ async fn a_namespace_hides_its_prefix_and_all_other_keys() {
     let namespaced_client = root_client.with_namespace("a/").with_namespace("b/");
     namespaced_client.put("old", "1").await.unwrap();
     root_client.put("z", "outside").await.unwrap();
-    let (listed, mut watch) = namespaced_client.list_and_watch("").await.unwrap();
-    assert_eq!(keys(&listed), ["old"]);
+    let (listed_kvs, mut watch) = namespaced_client.list_and_watch("").await.unwrap();
+    assert_eq!(keys(&listed_kvs), ["old"]);
     root_client.put("z", "still outside").await.unwrap();
     let txn = namespaced_client
         .txn()

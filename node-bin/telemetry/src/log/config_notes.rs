@@ -6,7 +6,7 @@ use crate::secrets;
 
 /// Logs the messages that were collected while the configuration was read. Call it after the log is set up.
 pub fn announce(notes: &[Note], args: &[String]) {
-    notes.iter().for_each(note);
+    notes.iter().for_each(log_note);
     let args = secrets::redact_args(args);
     tracing::info!(?args, "Running: ");
 }
@@ -31,7 +31,7 @@ pub fn report(error: &LoadError, notes: &[Note], args: &[String]) -> u8 {
         LoadError::Usage(message) => eprintln!("{message}\n{}\nError: {message}", usage()),
         LoadError::Terminal(message) => eprintln!("{message}"),
         LoadError::Conflict { variable } => {
-            notes.iter().for_each(note);
+            notes.iter().for_each(log_note);
             tracing::error!(fatal = true, environment_variable = variable, "{error}");
         }
         LoadError::Invalid(message) => {
@@ -48,7 +48,7 @@ pub fn report(error: &LoadError, notes: &[Note], args: &[String]) -> u8 {
 /// Logs one message about the configuration. If etcd has different wording for it, logs etcd's message first and then
 /// node-bin's.
 #[doc(hidden)]
-pub fn note(note: &Note) {
+pub fn log_note(note: &Note) {
     match note {
         Note::VariableUsed { name, value } => tracing::info!(
             variable_name = name,

@@ -77,8 +77,8 @@ impl ValidityPeriod {
                 .any(|certificate| certificate.issuer == fields.identity.subject);
             Some((has_signed, ValidityPeriod::from_certificate(&fields)?))
         });
-        let best = ranked.max_by_key(|(has_signed, lifetime)| (*has_signed, lifetime.not_after));
-        best.map(|(_, lifetime)| lifetime)
+        let best = ranked.max_by_key(|(has_signed, validity)| (*has_signed, validity.not_after));
+        best.map(|(_, validity)| validity)
     }
 }
 

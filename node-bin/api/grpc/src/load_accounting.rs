@@ -26,8 +26,8 @@ use tonic::Code;
 
 use super::{
     error::{Result, ServerError},
+    kv_response::MESSAGE_BYTES_MAX,
     metrics::MethodMetrics,
-    reading::MESSAGE_BYTES_MAX,
     services::{Rpc, Services},
 };
 use crate::load::source::Source;
@@ -49,7 +49,7 @@ impl<B> Rpc<'_, B> {
     pub(super) fn count(&self, method: &MethodMetrics, length: usize) -> CountedRequest<'_, B> {
         CountedRequest {
             rpc: self,
-            source: Source::new(self.caller.remote().ip(), method.index),
+            source: Source::new(self.client.remote().ip(), method.index),
             counts: failed_request(length as u64),
         }
     }
@@ -68,7 +68,7 @@ impl<B> Rpc<'_, B> {
             while let Some((_, next_bytes)) = events.next_if(|(next, _)| *next == prefix) {
                 bytes += next_bytes;
             }
-            let mut source = Source::new(self.caller.remote().ip(), method.index);
+            let mut source = Source::new(self.client.remote().ip(), method.index);
             source.prefix.fill(prefix);
             self.add_load(
                 &mut source,
@@ -79,7 +79,7 @@ impl<B> Rpc<'_, B> {
 
     #[inline]
     fn add_load(&self, source: &mut Source, counts: Counts) {
-        if let Some(user) = self.caller.verified_user()
+        if let Some(user) = self.client.verified_user()
             && source.user.as_bytes().is_empty()
         {
             source.user.fill(user);
@@ -91,7 +91,7 @@ impl<B> Rpc<'_, B> {
 impl<B> CountedRequest<'_, B> {
     /// Attributes the request to its first key. Call this at most once.
     #[inline]
-    pub(super) fn decoded<Q: Any>(&mut self, request: &Q) {
+    pub(super) fn record_request<Q: Any>(&mut self, request: &Q) {
         if let Some(key) = first_key(request) {
             self.source.prefix.fill(group(key));
             if let Some(metrics) = self.rpc.services.prefix_metrics.get() {
@@ -101,24 +101,25 @@ impl<B> CountedRequest<'_, B> {
     }
 
     #[inline]
-    pub(super) fn succeeded(&mut self, response_bytes: usize) {
+    pub(super) fn record_success(&mut self, response_bytes: usize) {
         self.counts.failed = 0;
         self.counts += sent_counts(response_bytes);
     }
 
-    /// Records the success of a unary request. Those of `top` are left out, or it would rank first on a quiet cluster.
+    /// Records the success of a unary request. Requests from the `top` command are not counted, because it would
+    /// otherwise rank first on a quiet cluster.
     #[inline]
-    pub(super) fn responded<Q: Any>(&mut self, response_bytes: usize) {
+    pub(super) fn record_unary_success<Q: Any>(&mut self, response_bytes: usize) {
         if TypeId::of::<Q>() == TypeId::of::<LoadRequest>() {
             self.counts = Counts::default();
         } else {
-            self.succeeded(response_bytes);
+            self.record_success(response_bytes);
         }
     }
 
     /// Records a handler's error. A response that is too large to send is among the most expensive to prepare, so it
     /// weighs as much as the largest one that can be sent.
-    pub(super) fn failed(&mut self, error: &ServerError) {
+    pub(super) fn record_failure(&mut self, error: &ServerError) {
         if matches!(error, ServerError::Grpc(Code::ResourceExhausted, _)) {
             self.counts.weight += MESSAGE_BYTES_MAX;
         }
@@ -126,7 +127,7 @@ impl<B> CountedRequest<'_, B> {
 
     /// Runs the handler of a server stream. A stream can last for hours, so its responses are counted as they are sent,
     /// and the request counts as successful with the first one. `take_sent` returns the bytes sent since its last call.
-    pub(super) async fn stream(
+    pub(super) async fn run_stream(
         &mut self,
         mut handler: Pin<&mut impl Future<Output = Result<()>>>,
         take_sent: impl Fn() -> usize,
@@ -134,7 +135,7 @@ impl<B> CountedRequest<'_, B> {
         poll_fn(|context| {
             let polled = handler.as_mut().poll(context);
             if let bytes @ 1.. = take_sent() {
-                self.succeeded(bytes);
+                self.record_success(bytes);
                 self.rpc
                     .add_load(&mut self.source, std::mem::take(&mut self.counts));
             }
@@ -213,7 +214,8 @@ fn first_key<Q: Any>(request: &Q) -> Option<&[u8]> {
     }
 }
 
-/// Prefers an operation to a comparison, which often only checks a lock.
+/// Returns the key of the first operation, or else of the first comparison. Operations take precedence because a
+/// comparison often only checks a lock.
 fn first_key_of_txn(txn: &TxnRequest) -> Option<&[u8]> {
     let Some(operation) = txn.success.first().or(txn.failure.first()) else {
         return Some(&txn.compare.first()?.key);

@@ -89,11 +89,12 @@ impl Image {
 
     /// Runs a container until its health check succeeds, then sends it requests as a user would.
     fn check_serves(&self, args: &[&str], variables: &[&str], name: &str) -> Result<()> {
-        let data = self.dir.join(name);
+        let data_dir = self.dir.join(name);
         let log = self.dir.join("log");
         let error_context = || format!("cannot prepare the container {name}");
-        fs::create_dir_all(&data).with_context(error_context)?;
-        fs::set_permissions(&data, Permissions::from_mode(0o777)).with_context(error_context)?;
+        fs::create_dir_all(&data_dir).with_context(error_context)?;
+        fs::set_permissions(&data_dir, Permissions::from_mode(0o777))
+            .with_context(error_context)?;
         let json_array = |value: &Value| value.as_array().cloned().unwrap_or_default();
         let to_json_values = |strings: &[&str]| {
             strings
@@ -130,7 +131,7 @@ impl Image {
                 {
                     "destination": container_config["WorkingDir"],
                     "type": "bind",
-                    "source": data,
+                    "source": data_dir,
                     "options": ["rbind", "rw"],
                 },
             ],

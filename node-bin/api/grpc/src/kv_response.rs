@@ -60,7 +60,7 @@ impl<A> KvResponse<A> {
 }
 
 /// The result of the first attempt to prepare a response on an offload thread.
-enum Prepared {
+enum PreparedResponse {
     Complete(Bytes, Summary, Permit),
     Chunked(StreamedResponse, Permit),
     /// The response has to wait for a [`Kind::Whole`] permit of this many bytes.
@@ -76,7 +76,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         response: A,
     ) -> Result<Option<KvResponse<A>>> {
         let length = response.encoded_len();
-        let account = self.caller.account();
+        let account = self.client.account();
         if length <= SMALL_BYTES && account.may_respond() {
             return Ok(Some(MaybeChunked::Complete(MaybeEncoded::Message(
                 response,
@@ -103,7 +103,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         defer: impl Fn(&Reader) -> Result<Deferred, ApplyError> + Send + Sync + 'static,
     ) -> Result<KvResponse<A>> {
         let backend = Arc::clone(&self.services.backend);
-        let account = self.caller.account();
+        let account = self.client.account();
         let sort_bytes_max = SORT_BYTES_MIN.max(self.services.in_flight.bytes());
         let thread_account = account.clone();
         let first_attempt = move |reader: &Reader| {
@@ -112,13 +112,13 @@ impl<B: ServerBackend> Rpc<'_, B> {
             prepare(reader, deferred, &thread_account, sort_bytes_max)
         };
         let (response, permit) = match self.read_with_permit(first_attempt).await? {
-            Prepared::Complete(frame, summary, _permit) => {
+            PreparedResponse::Complete(frame, summary, _permit) => {
                 return Ok(MaybeChunked::Complete(MaybeEncoded::Encoded(
                     frame, summary,
                 )));
             }
-            Prepared::Chunked(response, permit) => (response, permit),
-            Prepared::NeedsPermit(deferred, bytes) => {
+            PreparedResponse::Chunked(response, permit) => (response, permit),
+            PreparedResponse::NeedsPermit(deferred, bytes) => {
                 let permit = account.acquire(Kind::Whole, bytes).await?;
                 let response =
                     self.read_with_permit(move |reader| reader.stream_response(&deferred));
@@ -126,7 +126,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
                 check_length(&response)?;
                 (response, permit)
             }
-            Prepared::Rejected(error) => return Err(error),
+            PreparedResponse::Rejected(error) => return Err(error),
         };
         Ok(MaybeChunked::Chunked(ChunkedResponse::new(
             response,
@@ -153,7 +153,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         &self,
         read: impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static,
     ) -> Result<T> {
-        let account = self.caller.account().clone();
+        let account = self.client.account().clone();
         let acquire_permit = async move { account.acquire(Kind::Scan, CHUNK_BYTES).await };
         let offload = self.backend.offload();
         let reader = self.backend.reader();
@@ -169,19 +169,19 @@ fn prepare(
     deferred: Deferred,
     account: &Account,
     sort_bytes_max: usize,
-) -> Result<Prepared, ApplyError> {
+) -> Result<PreparedResponse, ApplyError> {
     let sort_bytes = reader.bytes_to_sort(&deferred)?;
     if sort_bytes > sort_bytes_max {
         account.record_rejection(Kind::Whole);
-        return Ok(Prepared::Rejected(ServerError::TooManyRequests));
+        return Ok(PreparedResponse::Rejected(ServerError::TooManyRequests));
     }
     let sort_permit = account.try_acquire(Kind::Whole, sort_bytes);
     if sort_permit.is_none() && sort_bytes > 0 {
-        return Ok(Prepared::NeedsPermit(deferred, sort_bytes));
+        return Ok(PreparedResponse::NeedsPermit(deferred, sort_bytes));
     }
     let mut response = reader.stream_response(&deferred)?;
     if let Err(error) = check_length(&response) {
-        return Ok(Prepared::Rejected(error));
+        return Ok(PreparedResponse::Rejected(error));
     }
     let length = response.bytes_left() as usize;
     if let Some(permit) = try_unchunked_permit(account, length) {
@@ -190,14 +190,14 @@ fn prepare(
         while response.bytes_left() > 0 {
             response.read(4 * CHUNK_BYTES, &mut frame)?;
         }
-        return Ok(Prepared::Complete(frame.into(), summary, permit));
+        return Ok(PreparedResponse::Complete(frame.into(), summary, permit));
     }
     let held_bytes = response.bytes_held();
     let permit = sort_permit.filter(|permit| permit.bytes() >= held_bytes);
     Ok(
         match permit.or_else(|| account.try_acquire(Kind::Whole, held_bytes)) {
-            Some(permit) => Prepared::Chunked(response, permit),
-            None => Prepared::NeedsPermit(deferred, held_bytes.max(sort_bytes)),
+            Some(permit) => PreparedResponse::Chunked(response, permit),
+            None => PreparedResponse::NeedsPermit(deferred, held_bytes.max(sort_bytes)),
         },
     )
 }
