@@ -176,6 +176,8 @@ impl Driver {
             self.membership
                 .resume(cx, self.persistence.durable_ready_number());
             self.election.resume(cx, now, &self.persistence);
+            self.election
+                .tick_early(cx, self.monitor.health(), &self.persistence);
             if self.failover.next_campaign_at(cx).is_some() {
                 let is_fit_to_lead =
                     self.monitor.health() == Health::Well && self.persistence.is_all_durable(cx);
@@ -256,6 +258,7 @@ impl Driver {
             Event::Progress(reply) => drop(reply.send(cx.progress())),
             Event::ForceSnapshot { index } => self.snapshots.force(index),
             Event::ReclaimSpace => self.snapshots.reclaim_space(cx),
+            Event::CampaignAlone => self.election.request_early_tick(),
             Event::AdvanceElection { ticks } => self.election.advance(&mut cx.raw_node.raft, ticks),
         }
         self.election.restore_timeout(&mut self.cx.raw_node.raft);

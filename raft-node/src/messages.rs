@@ -87,6 +87,8 @@ pub(crate) enum Event {
     ReclaimSpace,
     /// Shorten the time to the first election.
     AdvanceElection { ticks: usize },
+    /// If this member is the only voter, campaign without waiting for a tick.
+    CampaignAlone,
 }
 
 /// A task for the WAL loop.

@@ -426,6 +426,13 @@ impl<R: Send + 'static> Node<R> {
         self.send_event(Event::AdvanceElection { ticks });
     }
 
+    /// Lets the only voter elect itself as soon as it has applied its log, instead of at the next tick. Has no effect on
+    /// a member of a larger cluster.
+    #[doc(hidden)]
+    pub fn campaign_alone(&self) {
+        self.send_event(Event::CampaignAlone);
+    }
+
     /// Returns the current status without waiting.
     pub fn status(&self) -> Status {
         self.inner.shared.status()

@@ -24,6 +24,7 @@ pub(crate) struct Election {
     /// Ticks since the last message from a leader.
     leaderless_ticks: usize,
     deferred: Option<DeferredTimeoutNow>,
+    is_early_tick_requested: bool,
     /// See `Transport::may_campaign_alone`.
     pub may_campaign_alone: Box<dyn Fn() -> bool + Send>,
 }
@@ -55,6 +56,7 @@ impl Election {
             last_term_and_role: None,
             leaderless_ticks: 0,
             deferred: None,
+            is_early_tick_requested: false,
             may_campaign_alone: Box::new(|| true),
         }
     }
@@ -85,6 +87,30 @@ impl Election {
         } else if is_follower {
             // A lost leader's lease must still expire, or this member would not vote for anyone else.
             cx.raw_node.raft.election_elapsed += 1;
+        }
+    }
+
+    /// See [`Node::campaign_alone`](crate::Node::campaign_alone).
+    pub(super) fn request_early_tick(&mut self) {
+        self.is_early_tick_requested = true;
+    }
+
+    /// Runs the requested tick once the committed entries are applied, because only then are the voters known. As it is
+    /// an ordinary tick, every rule that keeps a member from campaigning applies.
+    pub(super) fn tick_early(
+        &mut self,
+        cx: &mut Context,
+        health: Health,
+        persistence: &Persistence,
+    ) {
+        if self.is_early_tick_requested
+            && cx.log().applied == cx.log().committed
+            && persistence.is_all_durable(cx)
+        {
+            self.is_early_tick_requested = false;
+            if cx.leader().is_none() && self.needs_no_votes(cx) {
+                self.tick(cx, health, persistence);
+            }
         }
     }
 

@@ -238,6 +238,21 @@ fn a_single_member_leads_after_its_first_tick() {
 }
 
 #[test]
+fn only_a_sole_voter_that_may_campaign_is_elected_before_the_first_tick() {
+    for (voters, may_campaign, is_elected) in [(1, true, true), (1, false, false), (3, true, false)]
+    {
+        let mut harness = Harness::new(voters);
+        harness.driver.election.may_campaign_alone = Box::new(move || may_campaign);
+        let term = harness.driver.status().term;
+        harness.event(Event::CampaignAlone);
+        harness.persist();
+        assert_eq!(harness.driver.is_leader(), is_elected);
+        assert_eq!(harness.driver.status().term, term + u64::from(is_elected));
+        assert_eq!(harness.driver.cx.raw_node.raft.election_elapsed, 0);
+    }
+}
+
+#[test]
 fn the_first_election_can_be_advanced_but_not_forced() {
     let mut harness = Harness::new(3);
     harness.event(Event::AdvanceElection { ticks: 8 });

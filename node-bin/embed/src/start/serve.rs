@@ -19,7 +19,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_http::tls::Tls;
 
 use super::{
-    LaunchOptions, certificates,
+    LaunchOptions, PortZero, certificates,
     extensions::Extensions,
     ports::Ports,
     raft::Raft,
@@ -36,6 +36,10 @@ pub(super) fn start(
 ) -> Running {
     let member = raft.member;
     let startup_state = raft.recovered.startup_state;
+    if options.port_zero == PortZero::Replace && !ports.is_known_to_peers {
+        // The first tick would be most of an embedded member's startup time, and no leader can reach it meanwhile.
+        member.node.campaign_alone();
+    }
     let stop = CancellationToken::new();
     let console = member.config.enable_console.then(|| {
         let tls = ports.client_tls.as_ref().map(|tls| tls.settings().clone());
