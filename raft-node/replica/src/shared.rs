@@ -65,11 +65,11 @@ pub(crate) struct Hash {
     pub hash: u64,
 }
 
-/// How this member's state hash compares with those of the other members.
+/// How this member's state hash compares with those of the other members. The log shows the names of the variants.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum HashAgreement {
     /// This member's hash is more common than any other.
-    Majority,
+    Sound,
     Tied,
     Outvoted,
 }
@@ -153,7 +153,7 @@ impl<S: Application> Shared<S> {
             latencies: Latencies::register(recorder),
             backups: Mutex::default(),
             hashes: Mutex::default(),
-            hash_agreement: watch::Sender::new(HashAgreement::Majority),
+            hash_agreement: watch::Sender::new(HashAgreement::Sound),
             differing_members: Mutex::default(),
             hash_interval: Mutex::default(),
             provides_hash: AtomicBool::new(true),
@@ -200,7 +200,7 @@ impl<S: Application> Shared<S> {
     }
 
     pub(crate) fn is_diverged(&self) -> bool {
-        *self.hash_agreement.borrow() != HashAgreement::Majority
+        *self.hash_agreement.borrow() != HashAgreement::Sound
     }
 
     /// Returns the URL to use for a member whose URL in the log is `logged_url`.

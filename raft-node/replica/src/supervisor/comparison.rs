@@ -116,7 +116,7 @@ impl Comparison {
             .unwrap_or(0)
             .cmp(&(count(&self.local.hash) + 1))
         {
-            Ordering::Less => HashAgreement::Majority,
+            Ordering::Less => HashAgreement::Sound,
             Ordering::Equal => HashAgreement::Tied,
             Ordering::Greater => HashAgreement::Outvoted,
         }
@@ -197,7 +197,7 @@ mod tests {
             agreement(&[&[(5, 1)], &[(5, 1), (9, 3)]]),
             HashAgreement::Tied
         );
-        assert_eq!(agreement(&[&[(9, 2)], &[(9, 3)]]), HashAgreement::Majority);
+        assert_eq!(agreement(&[&[(9, 2)], &[(9, 3)]]), HashAgreement::Sound);
         assert_eq!(agreement(&[&[(9, 4)], &[(9, 3)]]), HashAgreement::Tied);
         assert_eq!(agreement(&[&[(9, 3)], &[(9, 3)]]), HashAgreement::Outvoted);
     }
