@@ -5,11 +5,11 @@ use std::io;
 /// The way in which a member's files are unusable: missing, corrupt or inconsistent.
 ///
 /// ```
-/// use raft_node::{Damage, StartError};
+/// use raft_node::{Corruption, StartError};
 ///
 /// fn advice(error: &StartError) -> &'static str {
-///     match error.damage() {
-///         Some(damage) if damage.is_proved_locally() => "replace this member",
+///     match error.corruption() {
+///         Some(corruption) if corruption.is_proved_locally() => "replace this member",
 ///         Some(_) => "decide which data is right",
 ///         None => "correct the cause, and start again",
 ///     }

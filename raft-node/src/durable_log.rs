@@ -169,8 +169,8 @@ impl LogStore {
 /// ```
 /// # use std::sync::Arc;
 /// # use raft_node::{ClusterId, DurableLog, DurableLogOptions, MemberId, disk::RealDisk, wal::Metadata};
-/// # let temporary = tempfile::tempdir()?;
-/// # let dir = temporary.path();
+/// # let temp_dir = tempfile::tempdir()?;
+/// # let dir = temp_dir.path();
 /// let mut options = DurableLogOptions::new(Arc::new(RealDisk), dir.join("wal"), dir.join("snap"));
 /// options.segment_bytes = 1 << 20;
 /// let metadata = Metadata { node_id: MemberId(1), cluster_id: ClusterId(7) };

@@ -43,15 +43,15 @@
 //! }
 //!
 //! let cluster = ClusterId(0xc1);
-//! let ours = Identity::new(MemberId(1), cluster, Version::new(3, 6, 0));
-//! let ask = |from: u64| {
-//!     let theirs = Identity::new(MemberId(from), cluster, Version::new(3, 5, 0));
-//!     let headers = theirs.request_headers(Some(ours.id));
-//!     let path = StreamKind::Message.path(theirs.id);
-//!     check_stream(&ours, &Method::GET, &path, &headers, &Members)
+//! let local = Identity::new(MemberId(1), cluster, Version::new(3, 6, 0));
+//! let request_from = |from: u64| {
+//!     let remote = Identity::new(MemberId(from), cluster, Version::new(3, 5, 0));
+//!     let headers = remote.request_headers(Some(local.id));
+//!     let path = StreamKind::Message.path(remote.id);
+//!     check_stream(&local, &Method::GET, &path, &headers, &Members)
 //! };
-//! assert_eq!(ask(2)?.from, MemberId(2));
-//! let verdict = ask(3).unwrap_err();
+//! assert_eq!(request_from(2)?.from, MemberId(2));
+//! let verdict = request_from(3).unwrap_err();
 //! assert_eq!((verdict.status(), &verdict.body()[..]), (StatusCode::GONE, "removed member\n"));
 //! # Ok::<(), Verdict>(())
 //! ```
@@ -59,15 +59,15 @@
 //! # Queueing for a connection
 //!
 //! ```
-//! use transport_core::{lane::{Budget, Lane}, raftpb::{Message, MessageType}};
+//! use transport_core::{priority_queue::{Budget, PriorityQueue}, raftpb::{Message, MessageType}};
 //!
-//! let mut lane = Lane::new(Budget::default(), None);
+//! let mut queue = PriorityQueue::new(Budget::default(), None);
 //! for (kind, commit) in [(MessageType::Append, 1), (MessageType::Heartbeat, 1), (MessageType::Heartbeat, 2)] {
 //!     let message = Message { msg_type: kind as i32, commit, ..Message::default() };
-//!     lane.push(message).map_err(|refused| refused.reason).unwrap();
+//!     queue.push(message).map_err(|rejected| rejected.reason).unwrap();
 //! }
 //! let mut batch = Vec::new();
-//! lane.drain(64 << 10, &mut batch);
+//! queue.drain(64 << 10, &mut batch);
 //! let kinds: Vec<_> = batch.iter().map(|m| (m.kind().unwrap(), m.commit)).collect();
 //! assert_eq!(kinds, [(MessageType::Heartbeat, 2), (MessageType::Append, 1)]);
 //! ```

@@ -51,8 +51,8 @@ use crate::{
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let (transport, _events) = Transport::start_with_events(TransportConfig::new(MemberId(1), ClusterId(7)))?;
-/// let refused = transport.try_send(vec![Message { from: 1, to: 2, ..Message::default() }]);
-/// assert_eq!(refused[0].reason, DropReason::UnknownPeer);
+/// let dropped = transport.try_send(vec![Message { from: 1, to: 2, ..Message::default() }]);
+/// assert_eq!(dropped[0].reason, DropReason::UnknownPeer);
 /// transport.stop().await;
 /// # Ok(())
 /// # }

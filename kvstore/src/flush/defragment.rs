@@ -30,7 +30,7 @@ pub enum BlockReason {
     /// An [`Image`](crate::Image) or a hash computation is reading an older state of the file.
     #[error("a backup or a snapshot for another member still reads the old pages; try again later")]
     OldPages,
-    /// A read, such as a streamed [`Answer`](crate::mvcc::Answer), is blocking a compaction.
+    /// A read, such as a [`StreamedResponse`](crate::mvcc::StreamedResponse), is blocking a compaction.
     #[error(
         "a client still reads a list at a revision before the last compaction; try again later"
     )]

@@ -39,13 +39,13 @@ use crate::{cancellation::Cancellation, error::ApplyError, fields::field_len};
 /// # let store = Store::open_on(StoreConfig::new("unused"), Arc::new(MemoryBackend::default()))?;
 /// let reader = store.reader();
 /// let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
-/// let mut answer = reader.answer(&reader.defer_range(&all)?)?;
-/// let length = answer.bytes_left();
+/// let mut response = reader.stream_response(&reader.defer_range(&all)?)?;
+/// let length = response.bytes_left();
 /// let mut sent = 0;
-/// while answer.bytes_left() > 0 {
-///     let mut piece = Vec::new();
-///     answer.read(512 << 10, &mut piece)?;
-///     sent += piece.len() as u64;
+/// while response.bytes_left() > 0 {
+///     let mut chunk = Vec::new();
+///     response.read(512 << 10, &mut chunk)?;
+///     sent += chunk.len() as u64;
 /// }
 /// assert_eq!(sent, length);
 /// # Ok::<(), Box<dyn std::error::Error>>(())

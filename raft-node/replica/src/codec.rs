@@ -29,13 +29,13 @@ use std::io::{self, Read, Write};
 /// struct Add(u64);
 ///
 /// impl Codec for Add {
-///     fn encode(&self, to: &mut dyn Write) -> io::Result<()> {
-///         to.write_all(&self.0.to_be_bytes())
+///     fn encode(&self, writer: &mut dyn Write) -> io::Result<()> {
+///         writer.write_all(&self.0.to_be_bytes())
 ///     }
 ///
-///     fn decode(from: &mut dyn Read) -> io::Result<Self> {
+///     fn decode(reader: &mut dyn Read) -> io::Result<Self> {
 ///         let mut bytes = [0; 8];
-///         from.read_exact(&mut bytes)?;
+///         reader.read_exact(&mut bytes)?;
 ///         Ok(Add(u64::from_be_bytes(bytes)))
 ///     }
 /// }

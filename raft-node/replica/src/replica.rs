@@ -50,7 +50,7 @@ const LOCK_WAIT: Duration = Duration::from_millis(1);
 /// use raft_node_replica::{Error, Replica, Replicated};
 ///
 /// /// Tries each member in turn. The command is applied at most once, even if a member fails while handling it.
-/// async fn surely<S>(members: &[Replica<S>], command: S::Command) -> Result<S::Output, Error>
+/// async fn propose_with_failover<S>(members: &[Replica<S>], command: S::Command) -> Result<S::Output, Error>
 /// where
 ///     S: Replicated<Command: Clone>,
 /// {

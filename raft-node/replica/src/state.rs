@@ -27,12 +27,12 @@ use crate::codec::Codec;
 ///         self.0
 ///     }
 ///
-///     fn snapshot(&self, to: &mut dyn Write) -> io::Result<()> {
-///         self.0.encode(to)
+///     fn snapshot(&self, writer: &mut dyn Write) -> io::Result<()> {
+///         self.0.encode(writer)
 ///     }
 ///
-///     fn restore(from: &mut dyn Read) -> io::Result<Self> {
-///         u64::decode(from).map(Counter)
+///     fn restore(reader: &mut dyn Read) -> io::Result<Self> {
+///         u64::decode(reader).map(Counter)
 ///     }
 /// }
 /// ```
@@ -93,7 +93,7 @@ pub trait Replicated: Send + Sync + Sized + 'static {
 /// /// Commands modify the map through `Arc::make_mut`, which copies it once if a view exists.
 /// fn view(files: &Arc<BTreeMap<u64, String>>) -> Option<View> {
 ///     let files = files.clone();
-///     Some(Box::new(move |to| files.encode(to)))
+///     Some(Box::new(move |writer| files.encode(writer)))
 /// }
 /// ```
 pub type View = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
@@ -136,12 +136,12 @@ pub type View = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
 ///         Ok(self.bookmark.clone())
 ///     }
 ///
-///     fn snapshot(&self, to: &mut dyn Write) -> io::Result<()> {
-///         self.sum.encode(to)
+///     fn snapshot(&self, writer: &mut dyn Write) -> io::Result<()> {
+///         self.sum.encode(writer)
 ///     }
 ///
-///     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-///         self.sum = u64::decode(from)?;
+///     fn restore(&mut self, reader: &mut dyn Read) -> io::Result<()> {
+///         self.sum = u64::decode(reader)?;
 ///         Ok(())
 ///     }
 /// }

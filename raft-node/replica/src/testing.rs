@@ -41,8 +41,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// #     type Command = u64;
 /// #     type Output = u64;
 /// #     fn apply(&mut self, amount: u64) -> u64 { self.0 += amount; self.0 }
-/// #     fn snapshot(&self, to: &mut dyn Write) -> io::Result<()> { self.0.encode(to) }
-/// #     fn restore(from: &mut dyn Read) -> io::Result<Self> { u64::decode(from).map(Counter) }
+/// #     fn snapshot(&self, writer: &mut dyn Write) -> io::Result<()> { self.0.encode(writer) }
+/// #     fn restore(reader: &mut dyn Read) -> io::Result<Self> { u64::decode(reader).map(Counter) }
 /// # }
 /// use raft_node_replica::testing::Cluster;
 ///

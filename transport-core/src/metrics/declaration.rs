@@ -130,13 +130,13 @@ impl Metric {
 ///
 /// transport_core::declare_metrics! {
 ///     pub(crate) ALL;
-///     CALLS = Counter Count "shop_calls_total" [method],
-///         "Calls, by method.", "If it stands still, no customer gets through.";
-///     WAITS = Histogram Seconds "shop_wait_seconds" [] in Buckets::USUAL,
+///     REQUESTS = Counter Count "shop_requests_total" [method],
+///         "Requests, by method.", "If it stands still, no customer gets through.";
+///     WAIT_TIME = Histogram Seconds "shop_wait_seconds" [] in Buckets::DEFAULT,
 ///         "Time in the queue.", "Long waits mean too few workers.";
 /// }
 ///
-/// CALLS.counter(&SharedRecorder::default(), &[("method", "buy")]).increment(1);
+/// REQUESTS.counter(&SharedRecorder::default(), &[("method", "buy")]).increment(1);
 /// assert_eq!(ALL[1].buckets.map(|buckets| buckets.bounds().len()), Some(14));
 /// ```
 #[macro_export]

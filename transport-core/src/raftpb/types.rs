@@ -87,10 +87,10 @@ pub enum ConfChangeType {
 /// ```
 /// use transport_core::raftpb::{Message, MessageType, decode_message, encode_message};
 ///
-/// let beat = Message { msg_type: MessageType::Heartbeat as i32, from: 1, to: 2, term: 3, ..Message::default() };
+/// let heartbeat = Message { msg_type: MessageType::Heartbeat as i32, from: 1, to: 2, term: 3, ..Message::default() };
 /// let mut bytes = bytes::BytesMut::new();
-/// encode_message(&beat, &mut bytes);
-/// assert_eq!(decode_message(bytes.freeze()).ok(), Some(beat));
+/// encode_message(&heartbeat, &mut bytes);
+/// assert_eq!(decode_message(bytes.freeze()).ok(), Some(heartbeat));
 /// ```
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Message {

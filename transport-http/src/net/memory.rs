@@ -48,10 +48,10 @@ pub const BACKLOG_MAX: usize = 128;
 ///     let mut config = TransportConfig::new(MemberId(id.into()), ClusterId(7));
 ///     config.connector = Arc::new(network.clone());
 ///     let (transport, _) = Transport::start_with_events(config)?;
-///     let other = 3 - id;
-///     transport.add_peer(MemberId(other.into()), &[format!("http://10.0.0.{other}:2380")])?;
-///     let nothing = |_| async { http::Response::new(PeerBody::empty()) };
-///     tokio::spawn(serve_peers(listener, transport, nothing, Default::default()));
+///     let peer = 3 - id;
+///     transport.add_peer(MemberId(peer.into()), &[format!("http://10.0.0.{peer}:2380")])?;
+///     let fallback = |_| async { http::Response::new(PeerBody::empty()) };
+///     tokio::spawn(serve_peers(listener, transport, fallback, Default::default()));
 /// }
 /// // An hour later, each member still has its first three connections: two streams and a prober.
 /// tokio::time::sleep(Duration::from_secs(3600)).await;

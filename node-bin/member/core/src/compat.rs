@@ -1,6 +1,6 @@
 //! Shims that keep the API of earlier releases working. The server does not call them.
 //!
-//! Each one wraps a `try_…` function and converts its `CallError` to a `MemberError`, which carries some causes
+//! Each one wraps a `try_…` function and converts its `RequestError` to a `MemberError`, which carries some causes
 //! only as text.
 
 use crate::peers::received_databases::ReceivedDatabases;
