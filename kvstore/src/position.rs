@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_configuration_is_stored_as_etcd_writes_it() {
+    fn conf_state_json_matches_etcd() {
         let state = ConfState {
             voters: vec![u64::MAX, 2],
             learners: vec![3],

@@ -103,7 +103,7 @@ pub fn inspect(file: &SalvageFile, progress: &mut dyn FnMut(u64)) -> Vec<Inspect
 }
 
 /// Scans the file for the page that lists the buckets of the commit with the highest consistent index. Returns a
-/// nonexistent page number if there is none.
+/// nonexistent page ID if there is none.
 fn find_newest_root_page(file: &SalvageFile) -> u64 {
     let mut newest = (0, u64::MAX);
     file.walk().visit_orphans(&mut |page, bucket, key, value| {

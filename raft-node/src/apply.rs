@@ -37,7 +37,7 @@ use crate::{
 /// a follower is missing, so it must include the recent ones.
 const MEASURE_INTERVAL_BYTES: usize = 1 << 20;
 
-/// Interval at which to poll a state machine that has no capacity for late entries.
+/// Interval at which to poll a state machine that has no capacity for catch-up entries.
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Drives the state machine and reports progress to the node.
@@ -177,7 +177,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
             ApplyTask::Entries {
                 entries,
                 bytes,
-                are_late,
+                is_catching_up: are_late,
             } => {
                 if are_late {
                     self.pace_catch_up(bytes);
@@ -220,7 +220,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         Ok(())
     }
 
-    /// Waits until the state machine has capacity for `bytes` of late entries, which arrive faster than they were
+    /// Waits until the state machine has capacity for `bytes` of catch-up entries, which arrive faster than they were
     /// proposed. A new leader must serve its cluster, and a member that is stopping must not be held up, so neither
     /// waits.
     fn pace_catch_up(&mut self, bytes: usize) {

@@ -149,7 +149,7 @@ fn entries(entries: Vec<Entry>) -> ApplyTask {
     ApplyTask::Entries {
         entries,
         bytes: 10,
-        are_late: false,
+        is_catching_up: false,
     }
 }
 
@@ -174,7 +174,7 @@ fn results_are_delivered_when_their_batch_is_published() {
 }
 
 #[test]
-fn a_conf_change_waits_for_raft_between_two_batches() {
+fn a_conf_change_splits_the_apply_batch_and_waits_for_raft_to_apply_it() {
     let mut harness = Harness::new(CallRecorder {
         rejected_id: 5,
         ..CallRecorder::default()
@@ -239,7 +239,7 @@ fn entries_in_the_state_machine_are_not_applied_again() {
 }
 
 #[test]
-fn an_entry_from_before_startup_completes_no_proposal_but_its_replacement_does() {
+fn only_entries_appended_since_startup_complete_pending_proposals() {
     let mut harness = Harness::new(CallRecorder {
         rejected_id: 4,
         ..CallRecorder::default()
@@ -297,7 +297,7 @@ fn tasks_run_in_order() {
 }
 
 #[test]
-fn an_image_that_fails_or_is_too_old_is_reported() {
+fn a_failed_or_outdated_snapshot_is_reported_and_not_sent() {
     let mut harness = Harness::new(CallRecorder {
         should_fail: true,
         ..CallRecorder::default()

@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renamed_open_segment_is_missing_but_a_released_one_is_not() {
+    fn moving_the_active_segment_is_corruption_but_releasing_old_ones_is_not() {
         let disk = FaultDisk::new(1);
         let mut wal = empty_log(&disk).0.store.wal;
         for index in 1..=20 {

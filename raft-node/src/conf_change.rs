@@ -106,7 +106,7 @@ mod tests {
     use crate::driver::logger::logger;
 
     #[test]
-    fn no_change_removes_the_last_voter() {
+    fn no_conf_change_removes_the_last_voter() {
         let state = |voters: &[u64], learners: &[u64]| ConfState {
             voters: voters.to_vec(),
             learners: learners.to_vec(),

@@ -142,7 +142,7 @@ mod tests {
 
     /// The health gauges and self-healing only recognize the faults in `ALL`.
     #[test]
-    fn all_lists_every_fault_that_a_node_reports() {
+    fn fault_all_contains_every_fault_that_a_node_reports() {
         for fault in (0..=u8::MAX).filter_map(Fault::decode) {
             let is_replica_only = matches!(fault, Fault::Ended | Fault::Diverged);
             assert_eq!(Fault::ALL.contains(&fault), !is_replica_only, "{fault:?}");

@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn terms_are_known_from_the_base_to_the_end() {
+    fn terms_are_available_from_the_last_compacted_index_to_the_last_index() {
         let log = sample_log();
         let terms: Vec<_> = (2..=9).map(|i| log.term_at(i)).collect();
         let term_two = Some(2);

@@ -121,11 +121,11 @@ pub(crate) struct Job {
 
 /// A task for the apply loop.
 pub(crate) enum ApplyTask {
-    /// Entries that are committed and durable. They are late if this member is catching up.
+    /// Entries that are committed and durable. `is_catching_up` is set if this member applies them while catching up.
     Entries {
         entries: Vec<Entry>,
         bytes: usize,
-        are_late: bool,
+        is_catching_up: bool,
     },
     /// A received snapshot that is already durable.
     Install(Box<Snapshot>),

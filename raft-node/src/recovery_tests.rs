@@ -75,7 +75,7 @@ fn start(
 }
 
 #[test]
-fn an_empty_log_and_a_bootstrapped_log_start() {
+fn a_node_starts_from_an_empty_or_a_freshly_bootstrapped_log() {
     let joining = start(Contents::default(), FixedMachine::default()).expect("an empty log");
     assert_eq!(joining, (0, ConfState::default(), [0, 0, 0]));
     let bootstrapped = start(contents(0, &[1, 1, 1], 1, 0, 3), FixedMachine::default());

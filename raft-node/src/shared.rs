@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn wait_while_behind_rejects_proposals_only_on_a_full_disk() {
+    fn with_wait_while_behind_set_only_a_full_disk_rejects_proposals() {
         let shared = shared();
         let admits = |fault| {
             shared.set_health(Health::Behind(fault));

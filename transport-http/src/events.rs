@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_queue_delays_messages_but_not_reports() {
+    fn a_full_event_queue_delays_messages_but_not_peer_and_snapshot_status_reports() {
         let (sender, mut events) = event_queue(LOCAL, false);
         for index in 0..EVENT_MESSAGES_MAX {
             let outcome = sender.try_process(message(index));
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_report_wakes_the_receiver() {
+    async fn report_unreachable_wakes_the_event_receiver() {
         let (sender, mut events) = event_queue(LOCAL, false);
         let receiver = tokio::spawn(async move { events.recv().await });
         tokio::task::yield_now().await;

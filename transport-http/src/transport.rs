@@ -323,8 +323,8 @@ impl<R: Raft> Transport<R> {
     }
 
     /// Adds the sender of a request as a remote, unless it is known or was removed from the cluster.
-    pub(crate) fn discover_remote(&self, introduction: &Introduction) {
-        let id = introduction.id;
+    pub(crate) fn discover_remote(&self, sender_info: &Introduction) {
+        let id = sender_info.id;
         // Most senders are already peers, so check that before parsing the URLs.
         if self.is_forbidden_id(id) || self.peer_table().context(id).is_some() {
             return;
@@ -332,7 +332,7 @@ impl<R: Raft> Transport<R> {
         if self.0.raft_handle.is_id_removed(id) {
             return;
         }
-        match PeerUrl::parse_list(&introduction.urls) {
+        match PeerUrl::parse_list(&sender_info.urls) {
             Ok(urls) => self.insert_remote(id, urls, false),
             Err(error) => {
                 if let Some(suppressed) = self.0.rejected_remotes_log.open() {

@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_that_an_alert_names_must_exist() {
+    fn broken_doc_links_in_alert_rules_are_reported() {
         let mentions = "a.yaml:docs/a.md#top\nb.yaml:docs/a.md#none\nc.yaml:docs/c.md\n";
         assert_eq!(site("").broken_mentions(mentions).len(), 2);
     }

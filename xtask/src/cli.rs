@@ -18,7 +18,7 @@ use clap::{Command, CommandFactory, FromArgMatches, Parser};
 
 use self::requirements::{NAMESPACES, PROMETHEUS, RUST, requirements_help};
 pub use self::{bench::*, helm::*, options::*, subcommands::*};
-use crate::conclusion;
+use crate::outcome;
 
 /// The sections of the top-level help, and the commands in each.
 const GROUPS: [(&str, &str); 7] = [
@@ -245,7 +245,7 @@ pub fn run(
             Err(anyhow!("{}", text.trim_start_matches("error: ").trim_end()))
         }
     };
-    conclusion::exit_code(name, outcome)
+    outcome::exit_code(name, outcome)
 }
 
 /// Parses the arguments after `cargo xtask`. The command and subcommand must precede their options.

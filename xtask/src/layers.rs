@@ -121,7 +121,7 @@ const MODULE_LAYERS: &[(&str, &str)] = &[
         api book deny layers macos nightly oldest test up
         traffic
         cli sbom gateway series
-        conclusion",
+        outcome",
     ),
     (
         "xtask/simulator/src",
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn compat_is_above_all_other_modules() {
+    fn the_compat_module_may_import_others_but_must_not_be_imported() {
         for module_layers in [&[("src", "top")][..], &[]] {
             let problems =
                 |from, to| import_problems(module_layers, &[edge("src", from, to)].into());
@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crate_build_may_omit_packages_but_not_features() {
+    fn a_single_crate_build_must_use_the_same_dependency_features_as_the_workspace() {
         let workspace_tree = "a v1:std\nb v1:fs,net\nb v1:fs,net (*)\n";
         assert_eq!(feature_problems(workspace_tree, "a v1:std (*)\n"), [""; 0]);
         let problems = feature_problems(workspace_tree, "a v1:std\nb v1:fs\n");

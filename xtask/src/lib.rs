@@ -4,8 +4,8 @@
 //! package `workflows`, which is built when one of them runs.
 
 pub mod cli;
-pub mod conclusion;
 pub mod gateway;
+pub mod outcome;
 pub mod sbom;
 pub mod series;
 pub mod traffic;

@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, thread};
 use anyhow::{Context, Result, anyhow, ensure};
 use xtask::{
     cli,
-    conclusion::Conclusion,
+    outcome::Outcome,
     series::{RunRecord, Series, select},
     workspace,
 };
@@ -29,7 +29,7 @@ pub fn nightly(cli::Nightly { text, long }: cli::Nightly) -> Result<()> {
     let names = stages.concat().concat();
     let is_valid_pass = |record: RunRecord| {
         let is_current = record.commit.is_some() && record.commit == series.commit;
-        record.conclusion == Conclusion::Passed && (long || is_current)
+        record.outcome == Outcome::Passed && (long || is_current)
     };
     let mut pending = BTreeSet::from_iter(select(&names, text.as_deref().unwrap_or_default())?);
     pending.retain(|name| text.is_some() || !series.result(name).is_some_and(is_valid_pass));
@@ -73,7 +73,7 @@ fn commit_seed() -> Result<u64> {
 /// Substitutes the seed into a job's command line. A failed job keeps its previous seed, because otherwise the next
 /// commit would hide the failure.
 fn command_line(job: &str, last_run: Option<RunRecord>, seed: u64) -> String {
-    if let Some(failed_run) = last_run.filter(|last| last.conclusion != Conclusion::Passed) {
+    if let Some(failed_run) = last_run.filter(|last| last.outcome != Outcome::Passed) {
         return failed_run.command_line;
     }
     let mut bits = seed;
@@ -120,16 +120,16 @@ mod tests {
 
     #[test]
     fn only_a_job_that_passed_gets_a_new_seed() {
-        let line = |conclusion| {
+        let line = |outcome| {
             let last = RunRecord {
-                conclusion,
+                outcome,
                 seconds: 1,
                 commit: None,
                 command_line: "old".into(),
             };
             command_line("a|b c|d e|f SEED SEED+10", Some(last), 7)
         };
-        assert_eq!(line(Conclusion::Passed), "b d e 7 7..17");
-        assert_eq!(line(Conclusion::Failed), "old");
+        assert_eq!(line(Outcome::Passed), "b d e 7 7..17");
+        assert_eq!(line(Outcome::Failed), "old");
     }
 }

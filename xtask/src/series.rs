@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context, Result, bail};
 
 use crate::{
-    conclusion::{self, Conclusion},
+    outcome::{self, Outcome},
     process::Process,
     workspace,
 };
@@ -25,7 +25,7 @@ const UNCOMMITTED: &str = "uncommitted";
 /// The last run of a workflow.
 pub struct RunRecord {
     /// The outcome of the run.
-    pub conclusion: Conclusion,
+    pub outcome: Outcome,
     /// How long it took.
     pub seconds: u64,
     /// The commit that was tested, or `None` if there were uncommitted changes.
@@ -63,7 +63,7 @@ impl Series {
         let text = fs::read_to_string(self.file(name, "result")).ok()?;
         let mut fields = text.splitn(4, ' ');
         Some(RunRecord {
-            conclusion: Conclusion::from_exit_code(fields.next()?.parse().ok()),
+            outcome: Outcome::from_exit_code(fields.next()?.parse().ok()),
             seconds: fields.next()?.parse().ok()?,
             commit: Some(fields.next()?.into()).filter(|commit| commit != UNCOMMITTED),
             command_line: fields.next()?.into(),
@@ -113,20 +113,20 @@ impl Series {
         );
         let print_row = |name: &&str| {
             let Some(RunRecord {
-                conclusion,
+                outcome,
                 seconds,
                 commit,
                 command_line: line,
             }) = self.result(name)
             else {
                 println!("{:<29} {name}", "not run");
-                return Conclusion::Skipped;
+                return Outcome::Skipped;
             };
             let commit = commit.as_deref().unwrap_or(UNCOMMITTED);
-            println!("{conclusion:<9} {seconds:>5} s {commit:<11} {line}");
-            conclusion
+            println!("{outcome:<9} {seconds:>5} s {commit:<11} {line}");
+            outcome
         };
-        conclusion::conclude(&Vec::from_iter(names.iter().map(print_row)), "workflows")
+        outcome::summarize(&Vec::from_iter(names.iter().map(print_row)), "workflows")
     }
 }
 
@@ -148,7 +148,7 @@ pub fn clean_commit() -> Result<Option<String>> {
 }
 
 /// Runs a command with its output redirected to `log`, and prints the log's last line every minute.
-fn run(command_line: &str, command: &mut Command, log: &Path) -> Result<Conclusion> {
+fn run(command_line: &str, command: &mut Command, log: &Path) -> Result<Outcome> {
     workspace::log_to(command, log)?;
     let mut process = Process::start(command)?;
     let started = Instant::now();
@@ -157,9 +157,9 @@ fn run(command_line: &str, command: &mut Command, log: &Path) -> Result<Conclusi
         let output = workspace::read(log)?;
         let last_line = output.lines().last().unwrap_or_default();
         if let Ok(status) = exit_status {
-            let conclusion = Conclusion::from_exit_code(status.code());
-            println!("{conclusion}: {command_line}: {last_line:.150}");
-            return Ok(conclusion);
+            let outcome = Outcome::from_exit_code(status.code());
+            println!("{outcome}: {command_line}: {last_line:.150}");
+            return Ok(outcome);
         }
         println!(
             "{:>4} min: {command_line}: {last_line:.150}",
@@ -169,7 +169,7 @@ fn run(command_line: &str, command: &mut Command, log: &Path) -> Result<Conclusi
     println!("failed: {command_line} did not end within {WORKFLOW_TIMEOUT:?}");
     // Kill any members that it started, because they would disturb later workflows.
     let _ = workspace::command(&format!("pkill -KILL -P {}", process.child.id())).status();
-    Ok(Conclusion::Failed)
+    Ok(Outcome::Failed)
 }
 
 #[cfg(test)]
@@ -183,17 +183,17 @@ mod tests {
             dir: workspace::target_subdir("nightly/test").unwrap(),
             executable: "sh".into(),
         };
-        let conclusion = |name| series().result(name).map(|record| record.conclusion);
+        let outcome = |name| series().result(name).map(|record| record.outcome);
         for (script, expected) in [
-            ("echo passed; exit 77", Conclusion::Skipped),
-            ("echo passed; kill $$", Conclusion::Failed),
-            ("echo passed; exit 1", Conclusion::Failed),
-            ("echo passed", Conclusion::Passed),
+            ("echo passed; exit 77", Outcome::Skipped),
+            ("echo passed; kill $$", Outcome::Failed),
+            ("echo passed; exit 1", Outcome::Failed),
+            ("echo passed", Outcome::Passed),
         ] {
             series().run("-c", &[script.as_ref()]).unwrap();
-            assert_eq!(conclusion("-c"), Some(expected), "{script}");
+            assert_eq!(outcome("-c"), Some(expected), "{script}");
             assert_eq!(fs::read(series().file("-c", "log")).unwrap(), b"passed\n");
         }
-        assert_eq!(conclusion("other"), None);
+        assert_eq!(outcome("other"), None);
     }
 }

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_works_in_both_generations() {
+    fn removed_rows_are_no_longer_cached_and_free_their_space() {
         let cache = Cache::<u64, Bytes>::new(64 * 1024);
         let page = || Bytes::from(vec![0; 500]);
         (0..128).for_each(|key| cache.insert(key, page()));

@@ -22,11 +22,11 @@ use bytes::Bytes;
 
 use super::{
     BoltError,
-    file::{PageFile, PageOrOutline},
+    file::{PageFile, PageOrLeafIndex},
     freelist::Freelist,
+    leaf_index::LeafIndex,
     meta::{Meta, new_meta},
     node::Node,
-    outline::Outline,
     page::{Header, Page},
 };
 
@@ -172,7 +172,7 @@ impl Writer {
     }
 
     fn free(&mut self, file: &PageFile, page: u64, pages: u64) {
-        // The page number may soon be reused for other content.
+        // The page ID may soon be reused for other content.
         file.cache.remove(page);
         self.freelist.release(page, pages);
     }
@@ -256,12 +256,12 @@ pub(super) struct Transaction<'a> {
     txid: u64,
     /// Pages that have not been written to disk yet.
     buffer: Vec<u8>,
-    /// Number of the first page in `buffer`.
+    /// ID of the first page in `buffer`.
     buffer_page: u64,
     /// Pages that this transaction has removed from the database, as (first page, length).
     removed: Vec<(u64, u64)>,
-    /// New branches and outlines, which are added to the cache when the transaction commits.
-    to_cache: Vec<PageOrOutline>,
+    /// New branches and leaf indexes, which are added to the cache when the transaction commits.
+    to_cache: Vec<PageOrLeafIndex>,
     /// Maximum file length in pages. A write that would exceed it fails as if the disk were full.
     pub max_pages: u64,
     /// If set, leaves get their optimal length even if they then fit into no run of free pages and the file has to
@@ -319,11 +319,11 @@ impl<'a> Transaction<'a> {
     }
 
     /// Returns whether a page belongs to the bucket list, which every commit with changes rewrites.
-    pub(crate) fn is_bucket_list_page(&self, number: u64) -> bool {
+    pub(crate) fn is_bucket_list_page(&self, page_id: u64) -> bool {
         self.writer
             .bucket_list
             .iter()
-            .any(|(page, _)| *page == number)
+            .any(|(page, _)| *page == page_id)
     }
 
     /// Returns whether the transaction has removed more pages than it has written.
@@ -338,54 +338,54 @@ impl<'a> Transaction<'a> {
     }
 
     /// Reads a page and removes it from the database as of this transaction.
-    pub(crate) fn remove_page(&mut self, number: u64) -> Result<Page, BoltError> {
-        let page = self.read(number)?;
-        self.discard(number, page.pages(self.page_size()));
+    pub(crate) fn remove_page(&mut self, page_id: u64) -> Result<Page, BoltError> {
+        let page = self.read(page_id)?;
+        self.discard(page_id, page.pages(self.page_size()));
         Ok(page)
     }
 
     /// Removes a run of pages from the database as of this transaction.
-    pub(crate) fn discard(&mut self, number: u64, pages: u64) {
-        self.removed.push((number, pages));
+    pub(crate) fn discard(&mut self, page_id: u64, pages: u64) {
+        self.removed.push((page_id, pages));
     }
 
-    pub(crate) fn read(&self, number: u64) -> Result<Page, BoltError> {
+    pub(crate) fn read(&self, page_id: u64) -> Result<Page, BoltError> {
         let high_water = self.writer.freelist.high_water();
         let page_size = self.page_size();
-        let buffered = number
+        let buffered = page_id
             .checked_sub(self.buffer_page)
             .map(|index| index as usize);
         match buffered.and_then(|index| self.buffer.get(index * page_size..)) {
             Some(bytes) if !bytes.is_empty() => {
-                let header = Header::parse(number, bytes, page_size, high_water)?;
+                let header = Header::parse(page_id, bytes, page_size, high_water)?;
                 let bytes = &bytes[..header.pages as usize * page_size];
-                Page::parse(number, header, Bytes::copy_from_slice(bytes))
+                Page::parse(page_id, header, Bytes::copy_from_slice(bytes))
             }
-            _ => match self.file.cache.get(number) {
-                Some(PageOrOutline::Page(page)) => Ok(page),
-                _ => self.file.load(number, high_water),
+            _ => match self.file.cache.get(page_id) {
+                Some(PageOrLeafIndex::Page(page)) => Ok(page),
+                _ => self.file.load(page_id, high_water),
             },
         }
     }
 
-    /// Writes a node to free pages and returns its page number.
+    /// Writes a node to free pages and returns its page ID.
     pub(crate) fn write(&mut self, node: &Node) -> Result<u64, BoltError> {
         let page_size = self.page_size();
-        let encode = |number, out: &mut Vec<u8>| node.encode_pages(number, page_size, out);
+        let encode = |page_id, out: &mut Vec<u8>| node.encode_pages(page_id, page_size, out);
         self.allocate_and_encode(node.pages(page_size) as u64, node.is_branch(), encode)
     }
 
-    /// Replaces a page with a copy and returns the copy's page number. `children` lists the child pointers to update,
-    /// as (index, new page number).
+    /// Replaces a page with a copy and returns the copy's page ID. `children` lists the child pointers to update, as
+    /// (index, new page ID).
     pub(crate) fn copy(
         &mut self,
         page: &Page,
         children: &[(usize, u64)],
     ) -> Result<u64, BoltError> {
         let pages = page.pages(self.page_size());
-        self.discard(page.number, pages);
-        self.allocate_and_encode(pages, !page.is_leaf, |number, out| {
-            page.copy_to(number, children, out);
+        self.discard(page.id, pages);
+        self.allocate_and_encode(pages, !page.is_leaf, |page_id, out| {
+            page.copy_to(page_id, children, out);
         })
     }
 
@@ -397,27 +397,29 @@ impl<'a> Transaction<'a> {
         encode: impl FnOnce(u64, &mut Vec<u8>),
     ) -> Result<u64, BoltError> {
         let page_size = self.page_size();
-        let number = self.writer.freelist.allocate(pages);
+        let page_id = self.writer.freelist.allocate(pages);
         if self.is_too_large() {
             return Err(BoltError::Full);
         }
         let next_buffered_page = self.buffer_page + (self.buffer.len() / page_size) as u64;
-        if number != next_buffered_page || self.buffer.len() >= WRITE_BYTES {
+        if page_id != next_buffered_page || self.buffer.len() >= WRITE_BYTES {
             self.flush()?;
-            self.buffer_page = number;
+            self.buffer_page = page_id;
         }
         let start = self.buffer.len();
-        encode(number, &mut self.buffer);
+        encode(page_id, &mut self.buffer);
         if is_branch {
             let bytes = Bytes::copy_from_slice(&self.buffer[start..]);
             let high_water = self.writer.freelist.high_water();
-            let header = Header::parse(number, &bytes, page_size, high_water)?;
-            let branch = Page::parse(number, header, bytes)?;
+            let header = Header::parse(page_id, &bytes, page_size, high_water)?;
+            let branch = Page::parse(page_id, header, bytes)?;
             self.to_cache.push(branch.into());
-        } else if let Some(outline) = Outline::from_leaf(number, &self.buffer[start..], page_size) {
-            self.to_cache.push(PageOrOutline::Outline(outline));
+        } else if let Some(leaf_index) =
+            LeafIndex::from_leaf(page_id, &self.buffer[start..], page_size)
+        {
+            self.to_cache.push(PageOrLeafIndex::LeafIndex(leaf_index));
         }
-        Ok(number)
+        Ok(page_id)
     }
 
     fn flush(&mut self) -> Result<(), BoltError> {
@@ -479,9 +481,9 @@ impl<'a> Transaction<'a> {
         self.writer.freelist.trim();
         let high_water = self.writer.freelist.high_water();
         let meta = new_meta(self.page_size(), root, high_water, self.txid);
-        let number = self.txid % 2;
-        let offset = number * self.page_size() as u64;
-        let result = self.file.disk.write(offset, &meta.encode(number));
+        let page_id = self.txid % 2;
+        let offset = page_id * self.page_size() as u64;
+        let result = self.file.disk.write(offset, &meta.encode(page_id));
         result.inspect_err(|_| self.writer.has_failed = true)?;
         self.sync()?;
         self.writer.meta_high_waters = (self.writer.meta_high_waters.1, high_water);
@@ -499,7 +501,7 @@ impl<'a> Transaction<'a> {
             writer.alloc_txids.insert(*page, self.txid);
         }
         for node in self.to_cache.drain(..) {
-            self.file.cache.insert(node.keys().number, node);
+            self.file.cache.insert(node.keys().id, node);
         }
         let newest = self.txid - 1;
         for (page, pages) in self.removed.drain(..) {

@@ -1,11 +1,11 @@
 //! Reads pages from the open database file, on behalf of both readers and the writer.
 //!
 //! Branch pages are cached. Leaf pages are not, because the row cache in `kvstore` holds the same rows in less memory.
-//! A long leaf that has small rows is cached as an [`Outline`], so that those rows can be read on their own. Scans read
-//! several neighbouring leaves at once.
+//! A long leaf that has small rows is cached as a [`LeafIndex`], so that those rows can be read on their own. Scans
+//! read several neighbouring leaves at once.
 //!
-//! Invariant: a page or its outline stays in the cache only while a transaction can still read the page. After that,
-//! its page number may be reused for other content.
+//! Invariant: a page or its leaf index stays in the cache only while a transaction can still read the page. After that,
+//! its page ID may be reused for other content.
 //!
 //! Invariant: every read ends inside a page that the reading transaction can see. Defragmentation may truncate the file
 //! right after the last such page, even if the transaction's high-water mark is greater.
@@ -20,43 +20,43 @@ use bytes::Bytes;
 use super::{
     BoltError, corrupt_page,
     disk::Disk,
+    leaf_index::LeafIndex,
     meta::read_metas,
-    outline::Outline,
     page::{Header, Page},
 };
 use crate::cache::Cache;
 
 /// Maximum number of pages that a long scan fetches in one read.
 pub(super) const MAX_READ_AHEAD_PAGES: u64 = 64;
-/// Leaves are fetched in one read if their page numbers differ by at most this much.
+/// Leaves are fetched in one read if their page IDs differ by at most this much.
 const GAP_PAGES_MAX: u64 = 4;
 /// Maximum tree depth. Even with only two children per branch, a deeper tree would not fit on any disk.
 pub(super) const DEPTH_MAX: usize = 40;
 
-/// A page, or the outline of a leaf whose values have not been read yet.
+/// A page, or the index of a leaf whose values have not been read yet.
 #[derive(Clone, Debug)]
-pub(super) enum PageOrOutline {
+pub(super) enum PageOrLeafIndex {
     Page(Page),
-    Outline(Outline),
+    LeafIndex(LeafIndex),
 }
 
-impl PageOrOutline {
-    /// Returns a page with the same number, type and keys. Its values are only meaningful for [`PageOrOutline::Page`].
+impl PageOrLeafIndex {
+    /// Returns a page with the same ID, type and keys. Its values are only meaningful for [`PageOrLeafIndex::Page`].
     pub(crate) fn keys(&self) -> &Page {
         match self {
-            PageOrOutline::Page(page) => page,
-            PageOrOutline::Outline(outline) => &outline.index,
+            PageOrLeafIndex::Page(page) => page,
+            PageOrLeafIndex::LeafIndex(leaf_index) => &leaf_index.keys,
         }
     }
 }
 
-impl From<Page> for PageOrOutline {
+impl From<Page> for PageOrLeafIndex {
     fn from(page: Page) -> Self {
-        PageOrOutline::Page(page)
+        PageOrLeafIndex::Page(page)
     }
 }
 
-impl AsRef<[u8]> for PageOrOutline {
+impl AsRef<[u8]> for PageOrLeafIndex {
     fn as_ref(&self) -> &[u8] {
         self.keys().as_ref()
     }
@@ -66,7 +66,7 @@ impl AsRef<[u8]> for PageOrOutline {
 pub(super) struct PageFile {
     pub disk: Box<dyn Disk>,
     pub page_size: usize,
-    pub cache: Cache<u64, PageOrOutline>,
+    pub cache: Cache<u64, PageOrLeafIndex>,
 }
 
 impl PageFile {
@@ -81,56 +81,60 @@ impl PageFile {
     }
 
     /// Reads a page, using the cache for branches. `high_water` is the file length in pages as the transaction sees it.
-    pub(crate) fn page(&self, number: u64, high_water: u64) -> Result<Page, BoltError> {
-        match self.fetch(number, high_water)? {
-            PageOrOutline::Page(page) => Ok(page),
-            PageOrOutline::Outline(_) => self.load(number, high_water),
+    pub(crate) fn page(&self, page_id: u64, high_water: u64) -> Result<Page, BoltError> {
+        match self.fetch(page_id, high_water)? {
+            PageOrLeafIndex::Page(page) => Ok(page),
+            PageOrLeafIndex::LeafIndex(_) => self.load(page_id, high_water),
         }
     }
 
-    /// Like [`Self::page`], but returns the outline of a leaf if it is cached.
-    pub(crate) fn fetch(&self, number: u64, high_water: u64) -> Result<PageOrOutline, BoltError> {
-        if let Some(cached) = self.cache.get(number) {
+    /// Like [`Self::page`], but returns the index of a leaf if it is cached.
+    pub(crate) fn fetch(
+        &self,
+        page_id: u64,
+        high_water: u64,
+    ) -> Result<PageOrLeafIndex, BoltError> {
+        if let Some(cached) = self.cache.get(page_id) {
             return Ok(cached);
         }
-        let page = self.load(number, high_water)?;
+        let page = self.load(page_id, high_water)?;
         if page.is_leaf {
-            self.cache_outline(&page);
+            self.cache_leaf_index(&page);
         } else {
-            self.cache.insert(number, page.clone().into());
+            self.cache.insert(page_id, page.clone().into());
         }
         Ok(page.into())
     }
 
-    /// Caches the outline of a leaf, if it needs one.
-    pub(crate) fn cache_outline(&self, leaf: &Page) {
-        if let Some(outline) = Outline::from_leaf(leaf.number, leaf.as_ref(), self.page_size) {
+    /// Caches the index of a leaf, if it needs one.
+    pub(crate) fn cache_leaf_index(&self, leaf: &Page) {
+        if let Some(leaf_index) = LeafIndex::from_leaf(leaf.id, leaf.as_ref(), self.page_size) {
             self.cache
-                .insert(leaf.number, PageOrOutline::Outline(outline));
+                .insert(leaf.id, PageOrLeafIndex::LeafIndex(leaf_index));
         }
     }
 
-    /// Reads the values at `indexes` of an outlined leaf. `indexes` must be in ascending order.
+    /// Reads the values at `indexes` of the leaf that `leaf_index` describes. `indexes` must be in ascending order.
     pub(crate) fn values(
         &self,
-        outline: &Outline,
+        leaf_index: &LeafIndex,
         indexes: &[usize],
         high_water: u64,
     ) -> Result<Vec<Bytes>, BoltError> {
-        let load = || self.load(outline.index.number, high_water);
-        outline.values(indexes, &*self.disk, self.page_size, load)
+        let load = || self.load(leaf_index.keys.id, high_water);
+        leaf_index.values(indexes, &*self.disk, self.page_size, load)
     }
 
     /// Reads a page from the disk.
-    pub(crate) fn load(&self, number: u64, high_water: u64) -> Result<Page, BoltError> {
+    pub(crate) fn load(&self, page_id: u64, high_water: u64) -> Result<Page, BoltError> {
         // Pages 0 and 1 are the meta pages.
-        if number < 2 || number >= high_water {
-            return Err(corrupt_page(number, "the page does not exist"));
+        if page_id < 2 || page_id >= high_water {
+            return Err(corrupt_page(page_id, "the page does not exist"));
         }
-        let offset = number * self.page_size as u64;
+        let offset = page_id * self.page_size as u64;
         let mut bytes = vec![0; self.page_size];
         self.disk.read(offset, &mut bytes)?;
-        let header = Header::parse(number, &bytes, self.page_size, high_water)?;
+        let header = Header::parse(page_id, &bytes, self.page_size, high_water)?;
         if header.pages > 1 {
             // `Header::parse` has already bounded the length.
             bytes.resize(header.pages as usize * self.page_size, 0);
@@ -138,7 +142,7 @@ impl PageFile {
             let rest = &mut bytes[self.page_size..];
             self.disk.read(overflow_offset, rest)?;
         }
-        Page::parse(number, header, bytes.into())
+        Page::parse(page_id, header, bytes.into())
     }
 
     /// Loads the first of the branch's children in `indexes`. Following children within `read_ahead` pages of it are loaded
@@ -164,7 +168,7 @@ impl PageFile {
         rest: impl Iterator<Item = usize>,
         read_ahead: u64,
         high_water: u64,
-    ) -> Result<VecDeque<PageOrOutline>, BoltError> {
+    ) -> Result<VecDeque<PageOrLeafIndex>, BoltError> {
         self.read_children(branch, first, rest, read_ahead, high_water, Self::fetch)
     }
 
@@ -178,33 +182,33 @@ impl PageFile {
         read_one: fn(&Self, u64, u64) -> Result<T, BoltError>,
     ) -> Result<VecDeque<T>, BoltError> {
         let first = branch.child(first);
-        let mut numbers = vec![first];
+        let mut page_ids = vec![first];
         for index in rest {
-            let previous = numbers[numbers.len() - 1];
+            let previous = page_ids[page_ids.len() - 1];
             let next = branch.child(index);
             let is_near = next > previous && next - previous <= GAP_PAGES_MAX;
             if !is_near || next >= (first + read_ahead).min(high_water) {
                 break;
             }
-            numbers.push(next);
+            page_ids.push(next);
         }
-        let last = numbers[numbers.len() - 1];
-        if numbers.len() == 1 || first < 2 {
+        let last = page_ids[page_ids.len() - 1];
+        if page_ids.len() == 1 || first < 2 {
             return Ok([read_one(self, first, high_water)?].into());
         }
         // Only the first page of the last leaf is known to exist. If that leaf is longer, it is loaded separately below.
         let mut bytes = vec![0; (last + 1 - first) as usize * self.page_size];
         self.disk.read(first * self.page_size as u64, &mut bytes)?;
         let bytes = Bytes::from(bytes);
-        let mut pages = VecDeque::with_capacity(numbers.len());
-        for number in numbers {
-            let start = (number - first) as usize * self.page_size;
-            let header = Header::parse(number, &bytes[start..], self.page_size, high_water)?;
+        let mut pages = VecDeque::with_capacity(page_ids.len());
+        for page_id in page_ids {
+            let start = (page_id - first) as usize * self.page_size;
+            let header = Header::parse(page_id, &bytes[start..], self.page_size, high_water)?;
             let end = start + header.pages as usize * self.page_size;
             pages.push_back(if end <= bytes.len() {
-                Page::parse(number, header, bytes.slice(start..end))?.into()
+                Page::parse(page_id, header, bytes.slice(start..end))?.into()
             } else {
-                read_one(self, number, high_water)?
+                read_one(self, page_id, high_water)?
             });
         }
         Ok(pages)
@@ -219,7 +223,7 @@ pub(super) struct Leaves<'f> {
     branches: Vec<(Page, usize)>,
     /// Number of branches above a leaf.
     height: usize,
-    ready: VecDeque<PageOrOutline>,
+    ready: VecDeque<PageOrLeafIndex>,
     read_ahead: u64,
     /// Leaves whose first key is past this bound are not read.
     to: Bound<&'f [u8]>,
@@ -238,12 +242,12 @@ impl<'f> Leaves<'f> {
         let mut node = file.fetch(root, high_water)?;
         let leaf = loop {
             let page = match node {
-                PageOrOutline::Page(page) if !page.is_leaf => page,
+                PageOrLeafIndex::Page(page) if !page.is_leaf => page,
                 leaf => break leaf,
             };
             if branches.len() == DEPTH_MAX || page.len() == 0 {
                 return Err(corrupt_page(
-                    page.number,
+                    page.id,
                     "the B+tree is too deep, or ends in a branch page",
                 ));
             }
@@ -264,7 +268,7 @@ impl<'f> Leaves<'f> {
     }
 
     /// Returns the next leaf.
-    pub(crate) fn next(&mut self) -> Result<Option<PageOrOutline>, BoltError> {
+    pub(crate) fn next(&mut self) -> Result<Option<PageOrLeafIndex>, BoltError> {
         if let Some(page) = self.ready.pop_front() {
             return Ok(Some(page));
         }
@@ -280,7 +284,7 @@ impl<'f> Leaves<'f> {
                 *next += 1;
                 if child.is_leaf {
                     return Err(corrupt_page(
-                        child.number,
+                        child.id,
                         "expected a branch page, found a leaf page",
                     ));
                 }
@@ -296,11 +300,11 @@ impl<'f> Leaves<'f> {
             *next += leaves.len();
             if let Some(page) = leaves
                 .iter()
-                .map(PageOrOutline::keys)
+                .map(PageOrLeafIndex::keys)
                 .find(|page| !page.is_leaf)
             {
                 return Err(corrupt_page(
-                    page.number,
+                    page.id,
                     "expected a leaf page, found a branch page",
                 ));
             }

@@ -14,7 +14,7 @@ pub(super) struct Freelist {
     /// One bit per page, set if the page is free.
     free: Vec<u64>,
     free_pages: u64,
-    /// Length of the file in pages; greater page numbers are unused.
+    /// Length of the file in pages; greater page IDs are unused.
     high_water: u64,
     /// One bit per page, set if a leaf or branch that is currently in use starts there.
     starts: Vec<u64>,

@@ -21,16 +21,16 @@ mod file;
 #[doc(hidden)]
 pub mod files;
 mod freelist;
-mod image;
+mod leaf_index;
 mod lookup;
 mod meta;
 mod node;
 mod open;
-mod outline;
 mod page;
 mod read_ahead;
 #[doc(hidden)]
 pub mod salvage;
+mod snapshot;
 mod state;
 mod tree;
 mod view;
@@ -63,8 +63,8 @@ const ELEMENT_SIZE: usize = 16;
 const META_SIZE: usize = 64;
 /// Number of bytes of the meta record that its checksum covers.
 const META_CHECKSUM_OFFSET: usize = 56;
-/// Size of the header in front of an inline bucket's page. It holds the root page number, which is 0, and a sequence
-/// number that etcd does not use.
+/// Size of the header in front of an inline bucket's page. It holds the root page ID, which is 0, and a sequence number
+/// that etcd does not use.
 const BUCKET_HEADER_SIZE: usize = 16;
 
 const BRANCH_PAGE_FLAG: u16 = 1;
@@ -74,7 +74,7 @@ const FREELIST_PAGE_FLAG: u16 = 0x10;
 
 /// The flag that marks a leaf element as a bucket.
 const BUCKET_LEAF_FLAG: u32 = 1;
-/// The freelist page number recorded in the meta page when the freelist is not stored.
+/// The freelist page ID recorded in the meta page when the freelist is not stored.
 const NO_FREELIST: u64 = u64::MAX;
 
 /// Maximum key length in bytes.
@@ -121,7 +121,7 @@ pub enum BoltError {
     /// A page is invalid.
     #[error("the database file is damaged at page {page}: {reason}")]
     Damaged {
-        /// The page's number.
+        /// The page ID.
         page: u64,
         /// A description of the problem.
         reason: &'static str,

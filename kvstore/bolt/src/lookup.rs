@@ -6,7 +6,7 @@ use std::ops::{ControlFlow, Range};
 
 use super::{
     BoltError, VisitFound, corrupt_page,
-    file::{DEPTH_MAX, MAX_READ_AHEAD_PAGES, PageFile, PageOrOutline},
+    file::{DEPTH_MAX, MAX_READ_AHEAD_PAGES, PageFile, PageOrLeafIndex},
     page::Page,
 };
 
@@ -25,7 +25,7 @@ impl Lookup<'_, '_> {
     /// Visits the rows for `keys` in the subtree at `node`, which has `depth` branches above it.
     pub(crate) fn visit_subtree(
         &mut self,
-        node: &PageOrOutline,
+        node: &PageOrLeafIndex,
         keys: Range<usize>,
         depth: usize,
     ) -> Result<ControlFlow<()>, BoltError> {
@@ -35,18 +35,18 @@ impl Lookup<'_, '_> {
         }
         if *self.height.get_or_insert(depth) != depth {
             return Err(corrupt_page(
-                page.number,
+                page.id,
                 "expected a branch page, found a leaf page",
             ));
         }
         let mut matches = find_in_leaf(page, self.keys, keys);
         Ok(match node {
-            PageOrOutline::Page(leaf) => {
+            PageOrLeafIndex::Page(leaf) => {
                 matches.try_for_each(|(index, position)| (self.visit)(index, leaf.row(position).1))
             }
-            PageOrOutline::Outline(outline) => {
+            PageOrLeafIndex::LeafIndex(leaf_index) => {
                 let (indexes, positions): (Vec<_>, Vec<_>) = matches.unzip();
-                let values = self.file.values(outline, &positions, self.high_water)?;
+                let values = self.file.values(leaf_index, &positions, self.high_water)?;
                 let mut rows = indexes.into_iter().zip(values);
                 rows.try_for_each(|(index, value)| (self.visit)(index, &value))
             }
@@ -61,13 +61,13 @@ impl Lookup<'_, '_> {
     ) -> Result<ControlFlow<()>, BoltError> {
         if self.height == Some(depth) {
             return Err(corrupt_page(
-                branch.number,
+                branch.id,
                 "expected a leaf page, found a branch page",
             ));
         }
         if depth == DEPTH_MAX || branch.len() == 0 {
             let reason = "the B+tree is too deep, or ends in a branch page";
-            return Err(corrupt_page(branch.number, reason));
+            return Err(corrupt_page(branch.id, reason));
         }
         let groups = self.group_by_child(branch, keys);
         let mut next = 0;

@@ -44,10 +44,10 @@ impl Meta {
         .filter(|_| valid)
     }
 
-    /// Serializes this record as meta page `number`, without padding.
-    pub(crate) fn encode(&self, number: u64) -> Vec<u8> {
+    /// Serializes this record as meta page `page_id`, without padding.
+    pub(crate) fn encode(&self, page_id: u64) -> Vec<u8> {
         let mut page = Vec::with_capacity(PAGE_HEADER_SIZE + META_SIZE);
-        write_page_header(&mut page, number, META_PAGE_FLAG, 0, 0);
+        write_page_header(&mut page, page_id, META_PAGE_FLAG, 0, 0);
         for field in [MAGIC, VERSION, self.page_size, 0] {
             page.extend(field.to_le_bytes());
         }
@@ -62,10 +62,10 @@ impl Meta {
     /// transaction will be `txid + 1`.
     pub(crate) fn encode_both(&self) -> Vec<u8> {
         let mut pages = Vec::new();
-        for (number, txid) in [(0, self.txid), (1, self.txid.saturating_sub(1))] {
+        for (page_id, txid) in [(0, self.txid), (1, self.txid.saturating_sub(1))] {
             let meta = Meta { txid, ..*self };
-            pages.extend(meta.encode(number));
-            pages.resize((number as usize + 1) * self.page_size as usize, 0);
+            pages.extend(meta.encode(page_id));
+            pages.resize((page_id as usize + 1) * self.page_size as usize, 0);
         }
         pages
     }

@@ -53,7 +53,7 @@ pub(super) enum Kind {
     Row,
     /// A row of the bucket list.
     Bucket,
-    /// A child of a branch, with its page number.
+    /// A child of a branch, with its page ID.
     Child(u64),
 }
 
@@ -170,14 +170,14 @@ impl Node {
     }
 
     /// Appends the serialized page to `out`, without padding. A node without elements is a leaf.
-    fn encode(&self, number: u64, overflow: usize, gap: usize, out: &mut Vec<u8>) {
+    fn encode(&self, page_id: u64, overflow: usize, gap: usize, out: &mut Vec<u8>) {
         let flags = if self.is_branch() {
             BRANCH_PAGE_FLAG
         } else {
             LEAF_PAGE_FLAG
         };
         // `Packer` limits the size of a node, so neither cast can truncate.
-        write_page_header(out, number, flags, self.len() as u16, overflow as u32);
+        write_page_header(out, page_id, flags, self.len() as u16, overflow as u32);
         let headers_len = self.len() * ELEMENT_SIZE;
         for (index, header) in self.headers.iter().enumerate() {
             // Offsets are relative to the element itself.
@@ -198,10 +198,10 @@ impl Node {
     }
 
     /// Appends the serialized page to `out`, padded to whole pages and with its checksum.
-    pub(crate) fn encode_pages(&self, number: u64, page_size: usize, out: &mut Vec<u8>) {
+    pub(crate) fn encode_pages(&self, page_id: u64, page_size: usize, out: &mut Vec<u8>) {
         let start = out.len();
         let pages = self.pages(page_size);
-        self.encode(number, pages - 1, GAP_SIZE, out);
+        self.encode(page_id, pages - 1, GAP_SIZE, out);
         out.resize(start + pages * page_size, 0);
         write_checksum(&mut out[start..]);
     }
@@ -218,12 +218,12 @@ pub(super) fn write_checksum(page: &mut [u8]) {
 
 pub(super) fn write_page_header(
     page: &mut Vec<u8>,
-    number: u64,
+    page_id: u64,
     flags: u16,
     count: u16,
     overflow: u32,
 ) {
-    page.extend(number.to_le_bytes());
+    page.extend(page_id.to_le_bytes());
     page.extend(flags.to_le_bytes());
     page.extend(count.to_le_bytes());
     page.extend(overflow.to_le_bytes());

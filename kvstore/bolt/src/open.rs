@@ -104,20 +104,20 @@ pub(super) fn peek(file: &PageFile) -> Result<State, BoltError> {
 }
 
 fn freelist_pages(file: &PageFile, meta: &Meta) -> Result<u64, BoltError> {
-    let number = meta.freelist;
-    if number < 2 || number >= meta.high_water {
-        return Err(corrupt_page(number, "the page does not exist"));
+    let page_id = meta.freelist;
+    if page_id < 2 || page_id >= meta.high_water {
+        return Err(corrupt_page(page_id, "the page does not exist"));
     }
     let mut header = [0; super::PAGE_HEADER_SIZE];
-    let offset = number * file.page_size as u64;
+    let offset = page_id * file.page_size as u64;
     file.disk.read(offset, &mut header)?;
     let pages = 1 + u64::from(super::u32_at(&header, 12).unwrap_or_default());
-    let is_freelist = super::u64_at(&header, 0) == Some(number)
+    let is_freelist = super::u64_at(&header, 0) == Some(page_id)
         && super::u16_at(&header, 8) == Some(super::FREELIST_PAGE_FLAG)
-        && pages <= meta.high_water - number;
+        && pages <= meta.high_water - page_id;
     is_freelist
         .then_some(pages)
-        .ok_or(corrupt_page(number, "expected a freelist page"))
+        .ok_or(corrupt_page(page_id, "expected a freelist page"))
 }
 
 /// Validates all B+ trees that are reachable from one meta page.
@@ -189,11 +189,11 @@ impl<'f> Walk<'f> {
         self.check_node(tree, &page, None, 0)
     }
 
-    fn load(&mut self, number: u64) -> Result<Page, BoltError> {
+    fn load(&mut self, page_id: u64) -> Result<Page, BoltError> {
         // Check for overlap before reading the page. Otherwise, a corrupt file could have many overlapping pages that
         // each span the entire file.
-        if number < self.high_water && !self.freelist.is_free(number) {
-            return Err(corrupt_page(number, "the page is referenced twice"));
+        if page_id < self.high_water && !self.freelist.is_free(page_id) {
+            return Err(corrupt_page(page_id, "the page is referenced twice"));
         }
         self.loaded_count += 1;
         if self.loaded_count.is_multiple_of(PAGES_PER_CLOCK_READ)
@@ -206,7 +206,7 @@ impl<'f> Walk<'f> {
                 "reading the database file"
             );
         }
-        self.pages.load(number)
+        self.pages.load(page_id)
     }
 
     /// Checks the page and all pages below it. Their keys must be less than `end`.
@@ -217,13 +217,13 @@ impl<'f> Walk<'f> {
         end: Option<&[u8]>,
         depth: usize,
     ) -> Result<(), BoltError> {
-        let corrupt = |reason| Err(corrupt_page(page.number, reason));
+        let corrupt = |reason| Err(corrupt_page(page.id, reason));
         let pages = page.pages(self.file.page_size);
-        if !self.freelist.mark_used(page.number, pages) {
+        if !self.freelist.mark_used(page.id, pages) {
             return corrupt("the page is referenced twice");
         }
         if tree.buckets.is_some() {
-            self.bucket_list.push((page.number, pages));
+            self.bucket_list.push((page.id, pages));
         }
         let Some(last) = page.len().checked_sub(1) else {
             // Only the root of a bucket without rows may be empty.
@@ -239,7 +239,7 @@ impl<'f> Walk<'f> {
             if *tree.height.get_or_insert(depth) != depth {
                 return corrupt("the leaves have different depths");
             }
-            self.file.cache_outline(page);
+            self.file.cache_leaf_index(page);
             check_leaf_rows(page, tree)?;
             if let Some(visit) = &mut tree.visit {
                 visit(page);
@@ -253,7 +253,7 @@ impl<'f> Walk<'f> {
             let child = self.load(page.child(index))?;
             if child.len() == 0 || child.key(0) != page.key(index) {
                 return Err(corrupt_page(
-                    child.number,
+                    child.id,
                     "the page's first key does not match its parent page",
                 ));
             }
@@ -270,7 +270,7 @@ impl<'f> Walk<'f> {
 
 /// Checks that a leaf's elements have the right type for its tree, and collects any buckets.
 fn check_leaf_rows(page: &Page, tree: &mut Tree<'_>) -> Result<(), BoltError> {
-    let corrupt = |reason| Err(corrupt_page(page.number, reason));
+    let corrupt = |reason| Err(corrupt_page(page.id, reason));
     for (index, row) in page.elements().enumerate() {
         match (row.kind, &mut tree.buckets) {
             (Kind::Child(_), _) => return corrupt("expected a leaf page"),
@@ -283,7 +283,7 @@ fn check_leaf_rows(page: &Page, tree: &mut Tree<'_>) -> Result<(), BoltError> {
             (Kind::Bucket, Some(list)) => {
                 let name = page.shared_key(index);
                 let value = page.shared_value(index);
-                list.push(Bucket::parse(page.number, name, value)?);
+                list.push(Bucket::parse(page.id, name, value)?);
             }
         }
     }
@@ -305,7 +305,7 @@ impl OlderPages<'_> {
             for index in 0..page.len() {
                 let name = page.shared_key(index);
                 let value = page.shared_value(index);
-                if let Root::Tree(root) = Bucket::parse(page.number, name, value)?.root {
+                if let Root::Tree(root) = Bucket::parse(page.id, name, value)?.root {
                     roots.push(root);
                 }
             }
@@ -319,20 +319,20 @@ impl OlderPages<'_> {
 
     fn collect_tree(
         &mut self,
-        number: u64,
+        page_id: u64,
         depth: usize,
         visit: &mut dyn FnMut(&Page) -> Result<(), BoltError>,
     ) -> Result<(), BoltError> {
         // If both commits share a page, they also share all pages below it.
-        if number < self.high_water && !self.freelist.is_free(number) {
+        if page_id < self.high_water && !self.freelist.is_free(page_id) {
             return Ok(());
         }
-        let page = self.file.load(number, self.high_water)?;
+        let page = self.file.load(page_id, self.high_water)?;
         let pages = page.pages(self.file.page_size);
-        if depth > DEPTH_MAX || !self.freelist.mark_used(number, pages) {
-            return Err(corrupt_page(number, "the page is referenced twice"));
+        if depth > DEPTH_MAX || !self.freelist.mark_used(page_id, pages) {
+            return Err(corrupt_page(page_id, "the page is referenced twice"));
         }
-        self.runs.push((number, pages));
+        self.runs.push((page_id, pages));
         if page.is_leaf {
             return visit(&page);
         }

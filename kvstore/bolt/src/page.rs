@@ -21,7 +21,7 @@ const BYTES_MAX: u64 = VALUE_BYTES_MAX as u64 + (4 << 20);
 /// A leaf or branch with its overflow pages.
 #[derive(Clone, Debug)]
 pub(super) struct Page {
-    pub number: u64,
+    pub id: u64,
     pub is_leaf: bool,
     count: usize,
     bytes: Bytes,
@@ -36,9 +36,9 @@ pub(super) struct Header {
 }
 
 impl Header {
-    /// Parses the header of page `number` in a file of `high_water` pages.
+    /// Parses the header of page `page_id` in a file of `high_water` pages.
     pub(crate) fn parse(
-        number: u64,
+        page_id: u64,
         bytes: &[u8],
         page_size: usize,
         high_water: u64,
@@ -49,29 +49,29 @@ impl Header {
             u16_at(bytes, 10),
             u32_at(bytes, 12),
         ) else {
-            return Err(corrupt_page(number, "the page is truncated"));
+            return Err(corrupt_page(page_id, "the page is truncated"));
         };
-        if id != number {
+        if id != page_id {
             return Err(corrupt_page(
-                number,
+                page_id,
                 "the page header has the wrong page number",
             ));
         }
         if flags != LEAF_PAGE_FLAG && flags != BRANCH_PAGE_FLAG {
             return Err(corrupt_page(
-                number,
+                page_id,
                 "the page is neither a branch nor a leaf",
             ));
         }
         let pages = 1 + u64::from(overflow);
-        if pages > high_water.saturating_sub(number) {
+        if pages > high_water.saturating_sub(page_id) {
             return Err(corrupt_page(
-                number,
+                page_id,
                 "the page extends past the end of the file",
             ));
         }
         if pages * page_size as u64 > BYTES_MAX {
-            return Err(corrupt_page(number, "the page exceeds the maximum size"));
+            return Err(corrupt_page(page_id, "the page exceeds the maximum size"));
         }
         Ok(Header {
             is_leaf: flags == LEAF_PAGE_FLAG,
@@ -83,9 +83,9 @@ impl Header {
 
 impl Page {
     /// Checks and wraps the bytes of a page, overflow included.
-    pub(crate) fn parse(number: u64, header: Header, bytes: Bytes) -> Result<Page, BoltError> {
+    pub(crate) fn parse(page_id: u64, header: Header, bytes: Bytes) -> Result<Page, BoltError> {
         let page = Page {
-            number,
+            id: page_id,
             is_leaf: header.is_leaf,
             count: header.count,
             bytes,
@@ -94,14 +94,14 @@ impl Page {
         page.validate()
     }
 
-    /// Parses the page of an inline bucket, which is embedded in an element of page `number`.
-    pub(crate) fn inline(number: u64, bytes: Bytes) -> Result<Page, BoltError> {
-        // An inline page has no meaningful page number and no overflow pages.
+    /// Parses the page of an inline bucket, which is embedded in an element of page `page_id`.
+    pub(crate) fn inline(page_id: u64, bytes: Bytes) -> Result<Page, BoltError> {
+        // An inline page has no meaningful page ID and no overflow pages.
         let (Some(LEAF_PAGE_FLAG), Some(count)) = (u16_at(&bytes, 8), u16_at(&bytes, 10)) else {
-            return Err(corrupt_page(number, "an inline bucket is not a leaf"));
+            return Err(corrupt_page(page_id, "an inline bucket is not a leaf"));
         };
         let page = Page {
-            number,
+            id: page_id,
             is_leaf: true,
             count: usize::from(count),
             bytes,
@@ -121,18 +121,18 @@ impl Page {
             && self.used_len() <= trailer_offset;
         match (has_gap, has_marker) {
             (false, false) => return Ok(()),
-            (true, false) => return Err(corrupt_page(self.number, "its checksum is missing")),
+            (true, false) => return Err(corrupt_page(self.id, "its checksum is missing")),
             (_, true) => {}
         }
         let (content, checksum) = self.bytes.split_at(self.bytes.len() - 4);
         if u32_at(checksum, 0) != Some(crc32c::crc32c(content)) {
-            return Err(corrupt_page(self.number, "its checksum does not match"));
+            return Err(corrupt_page(self.id, "its checksum does not match"));
         }
         Ok(())
     }
 
     fn validate(self) -> Result<Page, BoltError> {
-        let corrupt = |reason| Err(corrupt_page(self.number, reason));
+        let corrupt = |reason| Err(corrupt_page(self.id, reason));
         let mut end = PAGE_HEADER_SIZE + self.count * ELEMENT_SIZE;
         if end > self.bytes.len() {
             return corrupt("the element list extends past the end of the page");
@@ -202,7 +202,7 @@ impl Page {
             .slice(key_offset + key_len..key_offset + key_len + value_len)
     }
 
-    /// Returns the page number of a child.
+    /// Returns the page ID of a child.
     pub(crate) fn child(&self, index: usize) -> u64 {
         u64_at(&self.bytes, PAGE_HEADER_SIZE + index * ELEMENT_SIZE + 8).unwrap_or_default()
     }
@@ -218,15 +218,15 @@ impl Page {
         &self.bytes[..self.used_len()]
     }
 
-    /// Appends a copy of the page with a new page number. `children` lists the child pointers to update, as (index, new
-    /// page number). The copy has the same length, so a page written by bbolt only gains a checksum if there is space
-    /// for one.
-    pub(crate) fn copy_to(&self, number: u64, children: &[(usize, u64)], out: &mut Vec<u8>) {
+    /// Appends a copy of the page with a new page ID. `children` lists the child pointers to update, as (index, new
+    /// page ID). The copy has the same length, so a page written by bbolt only gains a checksum if there is space for
+    /// one.
+    pub(crate) fn copy_to(&self, page_id: u64, children: &[(usize, u64)], out: &mut Vec<u8>) {
         let start = out.len();
         out.extend_from_slice(self.used_bytes());
         out.resize(start + self.bytes.len(), 0);
         let copy = &mut out[start..];
-        copy[..8].copy_from_slice(&number.to_le_bytes());
+        copy[..8].copy_from_slice(&page_id.to_le_bytes());
         for (index, child) in children {
             copy[PAGE_HEADER_SIZE + index * ELEMENT_SIZE + 8..][..8]
                 .copy_from_slice(&child.to_le_bytes());

@@ -33,7 +33,7 @@ pub(super) struct ReadAhead<'f> {
     file: &'f PageFile,
     /// The first page of every branch and leaf, in the order of use. This takes at most 8 bytes per page of the file.
     order: Vec<u64>,
-    /// The same page numbers as a set.
+    /// The same page IDs as a set.
     starts: Freelist,
     /// Number of entries of `order` that have been prefetched, and that have been loaded.
     prefetched: usize,
@@ -72,20 +72,20 @@ impl<'f> ReadAhead<'f> {
     /// Lists a subtree. `height` is the depth of the leaves, once the first one has been read.
     fn plan_subtree(
         &mut self,
-        number: u64,
+        page_id: u64,
         depth: usize,
         height: &mut Option<usize>,
     ) -> Option<()> {
-        if depth > DEPTH_MAX || !self.starts.is_free(number) {
+        if depth > DEPTH_MAX || !self.starts.is_free(page_id) {
             return None;
         }
-        self.starts.mark_used(number, 1);
-        self.order.push(number);
+        self.starts.mark_used(page_id, 1);
+        self.order.push(page_id);
         if *height == Some(depth) {
             return Some(());
         }
         // Bypass the cache, which would otherwise fill up with branches that no request needs.
-        let page = self.file.load(number, self.starts.high_water()).ok()?;
+        let page = self.file.load(page_id, self.starts.high_water()).ok()?;
         if page.is_leaf {
             return (*height.get_or_insert(depth) == depth).then_some(());
         }
@@ -108,28 +108,28 @@ impl<'f> ReadAhead<'f> {
     }
 
     /// Reads and validates a page.
-    pub(crate) fn load(&mut self, number: u64) -> Result<Page, BoltError> {
+    pub(crate) fn load(&mut self, page_id: u64) -> Result<Page, BoltError> {
         let page_size = self.file.page_size;
         let high_water = self.starts.high_water();
-        if self.order.get(self.loaded) != Some(&number) || number < 2 {
-            return self.file.load(number, high_water);
+        if self.order.get(self.loaded) != Some(&page_id) || page_id < 2 {
+            return self.file.load(page_id, high_water);
         }
-        if !self.current.0.contains(&number) {
+        if !self.current.0.contains(&page_id) {
             self.read_next();
         }
         self.loaded += 1;
         let (run, bytes) = &self.current;
-        if run.contains(&number) && !bytes.is_empty() {
-            let start = (number - run.start) as usize * page_size;
-            let header = Header::parse(number, &bytes[start..], page_size, high_water)?;
+        if run.contains(&page_id) && !bytes.is_empty() {
+            let start = (page_id - run.start) as usize * page_size;
+            let header = Header::parse(page_id, &bytes[start..], page_size, high_water)?;
             self.used_pages += header.pages;
             let end = start + header.pages as usize * page_size;
             if end <= bytes.len() {
-                return Page::parse(number, header, bytes.slice(start..end));
+                return Page::parse(page_id, header, bytes.slice(start..end));
             }
-            self.prefetch(run.end..number + header.pages);
+            self.prefetch(run.end..page_id + header.pages);
         }
-        self.file.load(number, high_water)
+        self.file.load(page_id, high_water)
     }
 
     /// Refills the window and reads its first run.
@@ -169,14 +169,14 @@ impl<'f> ReadAhead<'f> {
     /// Estimates where a page ends, which is only recorded in its header. It cannot extend past the start of the next
     /// page, but free pages may lie in between. While free pages make up most of what has been read, this assumes the
     /// average length.
-    fn likely_end(&self, number: u64) -> u64 {
+    fn likely_end(&self, page_id: u64) -> u64 {
         let mut pages = LEAF_BYTES_MAX / self.file.page_size as u64;
         if self.read_pages > 2 * self.used_pages {
             pages = pages.min(self.used_pages.div_ceil(self.loaded.max(1) as u64));
         }
-        let next = self.starts.next_start(number + 1);
+        let next = self.starts.next_start(page_id + 1);
         next.unwrap_or(self.starts.high_water())
-            .min(number + pages.max(1))
+            .min(page_id + pages.max(1))
     }
 
     fn prefetch(&self, pages: Range<u64>) {

@@ -56,7 +56,7 @@ pub struct Gap {
     pub from: Option<Bytes>,
     /// The first key after the range, or `None` if the range has no upper bound.
     pub to: Option<Bytes>,
-    /// The number of the bad page.
+    /// The ID of the bad page.
     pub page: u64,
     /// Why the page is bad.
     pub reason: String,
@@ -65,7 +65,7 @@ pub struct Gap {
 /// Receives the bucket, the key and the value of a row.
 pub type VisitRow<'a> = dyn FnMut(&[u8], &[u8], &[u8]) + 'a;
 
-/// Receives the page number, bucket, key and value of an unreachable row. The bucket is only known for inline buckets.
+/// Receives the page ID, bucket, key and value of an unreachable row. The bucket is only known for inline buckets.
 pub type VisitOrphan<'a> = dyn FnMut(u64, Option<&[u8]>, &[u8], &[u8]) + 'a;
 
 impl SalvageFile {
@@ -120,14 +120,14 @@ impl SalvageFile {
     }
 }
 
-/// Infers the page size by finding the size at which the most pages start with their own page number.
+/// Infers the page size by finding the size at which the most pages start with their own page ID.
 fn infer_page_size(disk: &impl Disk) -> Option<u64> {
     let count_matches = |size: u64| {
-        let is_numbered = |number: &u64| {
+        let has_own_page_id = |page_id: &u64| {
             let mut header = [0; PAGE_HEADER_SIZE];
-            disk.read(number * size, &mut header).is_ok() && u64_at(&header, 0) == Some(*number)
+            disk.read(page_id * size, &mut header).is_ok() && u64_at(&header, 0) == Some(*page_id)
         };
-        (2..SAMPLED_PAGES).filter(is_numbered).count()
+        (2..SAMPLED_PAGES).filter(has_own_page_id).count()
     };
     let sizes = (10..=16).map(|exponent| 1 << exponent);
     let (count, size) = sizes.map(|size| (count_matches(size), size)).max()?;
@@ -210,24 +210,24 @@ impl Walk {
     pub fn visit_orphans(mut self, visit: &mut VisitOrphan<'_>) {
         self.overflow_left = self.source.pages * OVERFLOW_FACTOR;
         let page_size = self.source.file.page_size;
-        for number in 2..self.source.pages {
-            let Some(page) = self.load(number).ok().filter(|page| page.is_leaf) else {
+        for page_id in 2..self.source.pages {
+            let Some(page) = self.load(page_id).ok().filter(|page| page.is_leaf) else {
                 continue;
             };
             if matches!(heuristics::assess(&page, page_size), Trust::Suspect(_))
-                || !self.unreached.mark_used(number, page.pages(page_size))
+                || !self.unreached.mark_used(page_id, page.pages(page_size))
             {
                 continue;
             }
             if !holds_only(&page, Kind::Bucket) {
                 page.elements()
-                    .for_each(|row| visit(number, None, row.key, row.value));
+                    .for_each(|row| visit(page_id, None, row.key, row.value));
                 continue;
             }
             for bucket in parse_buckets(&page).flatten() {
                 if let Root::Inline(rows) = &bucket.root {
                     rows.elements()
-                        .for_each(|row| visit(number, Some(&bucket.name), row.key, row.value));
+                        .for_each(|row| visit(page_id, Some(&bucket.name), row.key, row.value));
                 }
             }
         }
@@ -255,21 +255,21 @@ impl Walk {
         self.walk_node(&mut tree, root, (None, None), 0);
     }
 
-    fn walk_node(&mut self, tree: &mut Tree<'_>, number: u64, bounds: Bounds, depth: usize) {
+    fn walk_node(&mut self, tree: &mut Tree<'_>, page_id: u64, bounds: Bounds, depth: usize) {
         let page_size = self.source.file.page_size;
-        let page = self.load(number).and_then(|page| {
-            check(tree, &page, &bounds, depth).map_err(|reason| corrupt_page(number, reason))?;
-            match self.unreached.mark_used(number, page.pages(page_size)) {
+        let page = self.load(page_id).and_then(|page| {
+            check(tree, &page, &bounds, depth).map_err(|reason| corrupt_page(page_id, reason))?;
+            match self.unreached.mark_used(page_id, page.pages(page_size)) {
                 true => Ok(page),
-                false => Err(corrupt_page(number, "the page is referenced twice")),
+                false => Err(corrupt_page(page_id, "the page is referenced twice")),
             }
         });
         let page = match page {
             Ok(page) => page,
             Err(BoltError::Damaged { reason, .. }) => {
-                return self.gaps.push(tree.gap(bounds, number, reason));
+                return self.gaps.push(tree.gap(bounds, page_id, reason));
             }
-            Err(error) => return self.gaps.push(tree.gap(bounds, number, error.to_string())),
+            Err(error) => return self.gaps.push(tree.gap(bounds, page_id, error.to_string())),
         };
         let trust = heuristics::assess(&page, page_size);
         match trust {
@@ -277,9 +277,9 @@ impl Walk {
             _ => self.unchecked_pages += 1,
         }
         match trust {
-            Trust::Suspect(reason) => self.doubts.push(tree.gap(bounds.clone(), number, reason)),
+            Trust::Suspect(reason) => self.doubts.push(tree.gap(bounds.clone(), page_id, reason)),
             Trust::WeaklySuspect(reason) => {
-                let suspect_range = tree.gap(bounds.clone(), number, reason);
+                let suspect_range = tree.gap(bounds.clone(), page_id, reason);
                 self.weakly_suspect_ranges.push(suspect_range);
             }
             Trust::ChecksumValid | Trust::NoChecksum => {}
@@ -295,29 +295,32 @@ impl Walk {
         }
     }
 
-    fn load(&mut self, number: u64) -> Result<Page, BoltError> {
+    fn load(&mut self, page_id: u64) -> Result<Page, BoltError> {
         let SalvageFile { file, pages, .. } = &self.source;
-        if number >= *pages {
-            return Err(corrupt_page(number, "the page is past the end of the file"));
+        if page_id >= *pages {
+            return Err(corrupt_page(
+                page_id,
+                "the page is past the end of the file",
+            ));
         }
-        if !self.unreached.is_free(number) {
-            return Err(corrupt_page(number, "the page is referenced twice"));
+        if !self.unreached.is_free(page_id) {
+            return Err(corrupt_page(page_id, "the page is referenced twice"));
         }
-        let offset = number * file.page_size as u64;
+        let offset = page_id * file.page_size as u64;
         let mut bytes = vec![0; file.page_size];
         file.disk.read(offset, &mut bytes)?;
         if bytes[..PAGE_HEADER_SIZE] == [0; PAGE_HEADER_SIZE] {
-            return Err(corrupt_page(number, "the page header is zeroed"));
+            return Err(corrupt_page(page_id, "the page header is zeroed"));
         }
-        let header = Header::parse(number, &bytes, file.page_size, *pages)?;
+        let header = Header::parse(page_id, &bytes, file.page_size, *pages)?;
         let remaining = self.overflow_left.checked_sub(header.pages - 1);
-        self.overflow_left = remaining.ok_or(corrupt_page(number, "too many pages overlap"))?;
+        self.overflow_left = remaining.ok_or(corrupt_page(page_id, "too many pages overlap"))?;
         // `Header::parse` has already bounded the length.
         bytes.resize(header.pages as usize * file.page_size, 0);
         let overflow_offset = offset + file.page_size as u64;
         let rest = &mut bytes[file.page_size..];
         file.disk.read(overflow_offset, rest)?;
-        Page::parse(number, header, bytes.into())
+        Page::parse(page_id, header, bytes.into())
     }
 }
 
@@ -357,11 +360,6 @@ fn holds_only(page: &Page, kind: Kind) -> bool {
 }
 
 fn parse_buckets(page: &Page) -> impl Iterator<Item = Result<Bucket, BoltError>> {
-    (0..page.len()).map(|index| {
-        Bucket::parse(
-            page.number,
-            page.shared_key(index),
-            page.shared_value(index),
-        )
-    })
+    (0..page.len())
+        .map(|index| Bucket::parse(page.id, page.shared_key(index), page.shared_value(index)))
 }

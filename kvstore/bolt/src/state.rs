@@ -49,13 +49,13 @@ impl State {
 }
 
 impl Bucket {
-    /// Parses a row of the bucket list. `number` is the page containing the row, and is used in error messages.
-    pub(crate) fn parse(number: u64, name: Bytes, value: Bytes) -> Result<Bucket, BoltError> {
+    /// Parses a row of the bucket list. `page_id` is the page containing the row, and is used in error messages.
+    pub(crate) fn parse(page_id: u64, name: Bytes, value: Bytes) -> Result<Bucket, BoltError> {
         let (Some(root), Some(sequence)) = (u64_at(&value, 0), u64_at(&value, 8)) else {
-            return Err(corrupt_page(number, "a bucket has no root page"));
+            return Err(corrupt_page(page_id, "a bucket has no root page"));
         };
         let root = match root {
-            0 => Root::Inline(Page::inline(number, value.slice(BUCKET_HEADER_SIZE..))?),
+            0 => Root::Inline(Page::inline(page_id, value.slice(BUCKET_HEADER_SIZE..))?),
             page => Root::Tree(page),
         };
         Ok(Bucket {

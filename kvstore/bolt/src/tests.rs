@@ -3,12 +3,12 @@
 mod corruption;
 mod crashes;
 mod engine;
-mod images;
 mod mixes;
 mod opening;
 mod reads;
 mod simulated;
 mod sizes;
+mod snapshots;
 mod space_limits;
 mod views;
 
@@ -67,10 +67,10 @@ fn write_all(buckets: &Buckets) -> Vec<u8> {
         .map(|(name, rows)| (&name[..], rows.iter().map(put).collect()))
         .collect();
     database.commit(&changes).unwrap();
-    without_checksums(read_image(&database.view()))
+    without_checksums(read_snapshot(&database.view()))
 }
 
-/// Converts the pages of an image to the form that bbolt writes.
+/// Converts the pages of a snapshot to the form that bbolt writes.
 fn without_checksums(mut file: Vec<u8>) -> Vec<u8> {
     for_each_page(&mut file, |page| {
         close_gap(page);
@@ -80,15 +80,15 @@ fn without_checksums(mut file: Vec<u8>) -> Vec<u8> {
     file
 }
 
-fn read_image(view: &FileView) -> Vec<u8> {
+fn read_snapshot(view: &FileView) -> Vec<u8> {
     let mut file = vec![0; view.image_len() as usize];
     view.read_image(0, &mut file).unwrap();
     file
 }
 
-/// Visits the leaves and branches of an image, each with its overflow pages.
-fn for_each_page(image: &mut [u8], mut visit: impl FnMut(&mut [u8])) {
-    let mut rest = &mut image[2 * 4096..];
+/// Visits the leaves and branches of a snapshot, each with its overflow pages.
+fn for_each_page(snapshot: &mut [u8], mut visit: impl FnMut(&mut [u8])) {
+    let mut rest = &mut snapshot[2 * 4096..];
     while let Some(overflow) = u32_at(rest, 12) {
         let page;
         (page, rest) = rest.split_at_mut((1 + overflow as usize) * 4096);
@@ -170,7 +170,7 @@ fn write_and_read(buckets: &Buckets) -> Buckets {
 }
 
 #[test]
-fn a_file_that_was_rewritten_in_bulk_holds_the_same_rows() {
+fn a_bulk_rewritten_file_has_the_same_rows_as_its_etcd_3_4_peer() {
     // The files are from two members of one cluster. Password salts differ, and 3.5 has more meta rows than 3.4.
     let member_specific = ["authUsers", "meta"];
     let shared_buckets = |source: &[u8]| -> Buckets {

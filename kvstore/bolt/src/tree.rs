@@ -66,7 +66,7 @@ pub(super) fn update(
 ) -> Result<Root, BoltError> {
     let page = match root {
         Root::Inline(page) => page.clone(),
-        Root::Tree(number) => txn.remove_page(*number)?,
+        Root::Tree(page_id) => txn.remove_page(*page_id)?,
     };
     let children = if page.is_leaf {
         let mut run = Run::new(txn);
@@ -377,7 +377,7 @@ fn merge_siblings(txn: &mut Transaction<'_>, a: Child, b: Child) -> Result<Vec<C
             Child::Branch(inner) => run.grandchildren.extend(inner),
             Child::Written { page, .. } => {
                 let page = sibling.take().map_or_else(|| txn.read(page), Ok)?;
-                txn.discard(page.number, page.pages(txn.page_size()));
+                txn.discard(page.id, page.pages(txn.page_size()));
                 if page.is_leaf {
                     run.add_leaf(txn, &page, &[])?;
                 } else {

@@ -1,4 +1,4 @@
-//! Read transactions, called *views*. A view reads single rows, ranges of rows, or a complete file image from the
+//! Read transactions, called *views*. A view reads single rows, ranges of rows, or a complete snapshot file from the
 //! database as of one commit.
 //!
 //! Invariant: no page that an open view can read is overwritten.
@@ -14,11 +14,11 @@ use bytes::Bytes;
 use super::{
     BoltError, Visit, VisitFound, corrupt_page,
     disk::{DatabaseFile, Disk},
-    file::{DEPTH_MAX, Leaves, PageFile, PageOrOutline},
-    image::Image,
+    file::{DEPTH_MAX, Leaves, PageFile, PageOrLeafIndex},
     lookup::Lookup,
     meta::new_meta,
     open,
+    snapshot::SnapshotReader,
     state::{Readers, State},
     tree::Root,
 };
@@ -28,7 +28,7 @@ pub struct FileView {
     file: Arc<PageFile>,
     readers: Arc<Readers>,
     state: Arc<State>,
-    image: Image,
+    snapshot_reader: SnapshotReader,
 }
 
 impl Drop for FileView {
@@ -64,7 +64,7 @@ impl FileView {
             file,
             readers,
             state,
-            image: Image::default(),
+            snapshot_reader: SnapshotReader::default(),
         }
     }
 
@@ -88,10 +88,10 @@ impl FileView {
             return Ok(None);
         };
         Ok(match &leaf {
-            PageOrOutline::Page(page) => Some(page.shared_value(index)),
-            PageOrOutline::Outline(outline) => {
+            PageOrLeafIndex::Page(page) => Some(page.shared_value(index)),
+            PageOrLeafIndex::LeafIndex(leaf_index) => {
                 let high_water = self.state.high_water;
-                self.file.values(outline, &[index], high_water)?.pop()
+                self.file.values(leaf_index, &[index], high_water)?.pop()
             }
         })
     }
@@ -132,37 +132,37 @@ impl FileView {
         // All leaves have the same depth, so only the first one has to be read to recognize the others.
         let mut height = DEPTH_MAX;
         for key in keys {
-            let mut number = *root;
+            let mut page_id = *root;
             let mut depth = 0;
             while depth < height {
-                let node = self.file.fetch(number, high_water)?;
+                let node = self.file.fetch(page_id, high_water)?;
                 let page = node.keys();
                 if page.is_leaf || page.len() == 0 {
                     height = depth;
                 } else {
-                    number = page.child(page.child_index(key));
+                    page_id = page.child(page.child_index(key));
                     depth = depth + 1;
                 }
             }
-            if number < high_water {
-                self.file.disk.prefetch(number * page_size, page_size);
+            if page_id < high_water {
+                self.file.disk.prefetch(page_id * page_size, page_size);
             }
         }
         Ok(())
     }
 
-    fn find_leaf(&self, root: u64, key: &[u8]) -> Result<PageOrOutline, BoltError> {
-        let mut number = root;
+    fn find_leaf(&self, root: u64, key: &[u8]) -> Result<PageOrLeafIndex, BoltError> {
+        let mut page_id = root;
         for _ in 0..=DEPTH_MAX {
-            let node = self.file.fetch(number, self.state.high_water)?;
+            let node = self.file.fetch(page_id, self.state.high_water)?;
             let page = node.keys();
             if page.is_leaf {
                 return Ok(node);
             }
             if page.len() == 0 {
-                return Err(corrupt_page(number, "the page is empty"));
+                return Err(corrupt_page(page_id, "the page is empty"));
             }
-            number = page.child(page.child_index(key));
+            page_id = page.child(page.child_index(key));
         }
         Err(corrupt_page(root, "the tree is too deep"))
     }
@@ -197,33 +197,36 @@ impl FileView {
     /// Visits the rows of a leaf that are in the range, until `visit` breaks.
     fn visit_leaf(
         &self,
-        leaf: &PageOrOutline,
+        leaf: &PageOrLeafIndex,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
         visit: &mut Visit<'_>,
     ) -> Result<ControlFlow<()>, BoltError> {
         let mut indexes = leaf.keys().index_range(from, to);
         Ok(match leaf {
-            PageOrOutline::Page(page) => indexes.try_for_each(|index| {
+            PageOrLeafIndex::Page(page) => indexes.try_for_each(|index| {
                 let (key, value) = page.row(index);
                 visit(key, value)
             }),
-            PageOrOutline::Outline(outline) => {
+            PageOrLeafIndex::LeafIndex(leaf_index) => {
                 let indexes: Vec<usize> = indexes.collect();
-                let values = self.file.values(outline, &indexes, self.state.high_water)?;
+                let values = self
+                    .file
+                    .values(leaf_index, &indexes, self.state.high_water)?;
                 let mut rows = indexes.into_iter().zip(values);
-                rows.try_for_each(|(index, value)| visit(outline.index.key(index), &value))
+                rows.try_for_each(|(index, value)| visit(leaf_index.keys.key(index), &value))
             }
         })
     }
 
-    /// Returns the length in bytes of the file image that `read_image` produces.
+    /// Returns the length in bytes of the snapshot file that `read_image` produces.
     pub fn image_len(&self) -> u64 {
         self.state.high_water * self.file.page_size as u64
     }
 
-    /// Fills `buffer` from offset `offset` of this view's image. The image is a standalone database file that holds exactly
-    /// the data in this view. Its free pages read as zeros, so it contains no rows from earlier or later commits.
+    /// Fills `buffer` from offset `offset` of this view's snapshot. The snapshot is a standalone database file that
+    /// holds exactly the data in this view. Its free pages read as zeros, so it contains no rows from earlier or later
+    /// commits.
     ///
     /// # Errors
     /// Returns [`BoltError::Damaged`] if a page that overlaps the buffer fails validation.
@@ -244,7 +247,7 @@ impl FileView {
         if rest.is_empty() {
             return Ok(());
         }
-        self.image
+        self.snapshot_reader
             .read(&self.file, &self.state, offset + head_len as u64, rest)
     }
 }

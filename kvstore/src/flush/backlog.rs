@@ -147,8 +147,8 @@ impl Backlog {
         let mut state = self.state.lock();
         let was_due_in = state.policy.due_in(now);
         state.policy.add(now, rows, bytes);
-        // Both of these need the file. A new member waits for an image that includes it, and a compaction only starts
-        // once it has been committed.
+        // Both of these need the file. A new member waits for a database snapshot that includes it, and a compaction
+        // only starts once it has been committed.
         if state.conf_state != position.conf_state || !jobs.is_empty() {
             state.conf_state.clone_from(&position.conf_state);
             state.policy.request();

@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pin_blocks_compaction_and_reads_below_the_floor_are_rejected() {
+    fn a_pinned_revision_blocks_compaction_and_compacted_reads_are_rejected() {
         let index = index_with_keys(3);
         let pin = index.pin(|| 3);
         let other = index.pin(|| 3);

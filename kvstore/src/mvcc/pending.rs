@@ -433,7 +433,7 @@ mod tests {
         let old = read_states.load();
         assert!((2..=last).all(|main| is_buffered(&old, main)));
         assert!(!is_buffered(&old, 1) && !is_buffered(&old, last + 1));
-        // A revision within the second chunk covers only the first one.
+        // Flushing up to a revision in the middle of the second chunk releases only the first chunk.
         let flushed = 2 + CHUNK_ROWS as i64 + 5;
         read_states.publish_flushed(view(), flushed);
         let new = read_states.load();
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn large_rows_fill_a_chunk() {
+    fn each_large_row_fills_a_write_buffer_chunk_that_is_freed_on_flush() {
         let read_states = ReadStates::new(view(), 1);
         let mut appender = Appender::default();
         for main in 2..6 {

@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pin_expires_when_idle_or_too_old() {
+    fn a_revision_pinned_by_a_response_is_released_when_idle_or_too_old() {
         let pins = Arc::new(ResponsePins::default());
         let started_at = Instant::now();
         let pin = pins.pin(5, started_at);

@@ -1,5 +1,5 @@
-//! An ordered map from keys to their histories. Adjacent keys are grouped into blocks, and adjacent blocks into
-//! *shelves*. Each block and each shelf has a [`LiveCount`].
+//! An ordered map from keys to their histories. Adjacent keys are grouped into blocks, and adjacent blocks into inner
+//! nodes. Each block and each inner node has a [`LiveCount`].
 //!
 //! The tree does no locking of its own. Long operations run in steps of at most [`SCAN_KEYS`] keys, and each step
 //! returns the key at which to resume.
@@ -21,30 +21,30 @@ use super::{
 /// wait.
 pub(crate) const SCAN_KEYS: usize = 256;
 
-/// Maximum number of blocks in a shelf.
-const SHELF_BLOCKS_MAX: usize = 128;
+/// Maximum number of blocks in an inner node.
+const INNER_NODE_BLOCKS_MAX: usize = 128;
 
 type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
 /// All keys with their histories.
 #[derive(Default)]
 pub(crate) struct Tree {
-    shelves: Branch<Shelf>,
+    inner_nodes: Branch<InnerNode>,
     live_keys: usize,
 }
 
 /// A run of adjacent blocks.
 #[derive(Default)]
-struct Shelf {
+struct InnerNode {
     blocks: Branch<Block>,
     live: LiveCount,
 }
 
-impl Shelf {
-    fn new(blocks: Branch<Block>) -> Shelf {
+impl InnerNode {
+    fn new(blocks: Branch<Block>) -> InnerNode {
         let counts = blocks.children().iter().map(|block| block.live);
         let live = counts.fold(LiveCount::default(), LiveCount::merge);
-        Shelf { blocks, live }
+        InnerNode { blocks, live }
     }
 }
 
@@ -52,13 +52,13 @@ impl Shelf {
 #[derive(Default)]
 pub(crate) struct CountStep {
     pub keys: usize,
-    /// Number of keys, blocks and shelves that were visited.
+    /// Number of keys, blocks and inner nodes that were visited.
     pub work: usize,
     /// The key at which to resume, unless the count is complete.
     pub resume_key: Option<Box<[u8]>>,
 }
 
-/// A block's position, as (shelf index, index within the shelf).
+/// A block's position, as (index of the inner node, index within that node).
 type BlockPos = (usize, usize);
 
 impl Tree {
@@ -70,8 +70,8 @@ impl Tree {
     /// Returns the number of keys that have a history.
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
-        let shelves = self.shelves.children().iter();
-        let blocks = shelves.flat_map(|shelf| shelf.blocks.children());
+        let inner_nodes = self.inner_nodes.children().iter();
+        let blocks = inner_nodes.flat_map(|inner_node| inner_node.blocks.children());
         blocks.map(Block::len).sum()
     }
 
@@ -207,13 +207,14 @@ impl Tree {
         }
     }
 
-    /// Counts the keys that exist just before the change `end`, until about [`SCAN_KEYS`] keys, blocks and shelves have
-    /// been visited. A block or shelf is not entered if it lies within the bounds and its count is valid for `end`.
+    /// Counts the keys that exist just before the change `end`, until about [`SCAN_KEYS`] keys, blocks and inner nodes
+    /// have been visited. A block or inner node is not entered if it lies within the bounds and its count is valid for
+    /// `end`.
     pub(crate) fn count(&self, (from, to): Bounds<'_>, end: Revision) -> CountStep {
         let first = self.locate_block(start_key(from));
         let last = match to {
             Bound::Included(key) | Bound::Excluded(key) => self.locate_block(key),
-            Bound::Unbounded => (self.shelves.len(), 0),
+            Bound::Unbounded => (self.inner_nodes.len(), 0),
         };
         let mut step = CountStep::default();
         let mut next = Some(first);
@@ -222,27 +223,29 @@ impl Tree {
                 step.resume_key = Some(self.first_key(block_pos));
                 break;
             }
-            let shelf = &self.shelves.children()[block_pos.0];
+            let inner_node = &self.inner_nodes.children()[block_pos.0];
             let block = self.block(block_pos);
             // Only the first and the last block can have keys outside the bounds.
             let partial_range = (block_pos == first || block_pos == last)
                 .then(|| block.names.index_range(from, to));
             let partial_range = partial_range.filter(|key_indexes| key_indexes.len() < block.len());
-            let covers_shelf = partial_range.is_none() && block_pos.1 == 0 && block_pos.0 < last.0;
+            let covers_inner_node =
+                partial_range.is_none() && block_pos.1 == 0 && block_pos.0 < last.0;
             next = self.next_block(block_pos);
-            let (keys, work) = if covers_shelf && let Some(keys) = shelf.live.count_before(end) {
-                next = self.next_block((block_pos.0, shelf.blocks.len() - 1));
-                (keys, 1)
-            } else if partial_range.is_none()
-                && let Some(keys) = block.live.count_before(end)
-            {
-                (keys, 1)
-            } else {
-                let key_indexes = partial_range.unwrap_or(0..block.len());
-                let work = key_indexes.len().max(1);
-                let live = key_indexes.filter(|key_index| block.exists_before(*key_index, end));
-                (live.count(), work)
-            };
+            let (keys, work) =
+                if covers_inner_node && let Some(keys) = inner_node.live.count_before(end) {
+                    next = self.next_block((block_pos.0, inner_node.blocks.len() - 1));
+                    (keys, 1)
+                } else if partial_range.is_none()
+                    && let Some(keys) = block.live.count_before(end)
+                {
+                    (keys, 1)
+                } else {
+                    let key_indexes = partial_range.unwrap_or(0..block.len());
+                    let work = key_indexes.len().max(1);
+                    let live = key_indexes.filter(|key_index| block.exists_before(*key_index, end));
+                    (live.count(), work)
+                };
             step.keys += keys;
             step.work += work;
         }
@@ -326,46 +329,57 @@ impl Tree {
 
 /// Block lookup and maintenance. The tree always has at least one block.
 impl Tree {
-    fn block(&self, (shelf, block): BlockPos) -> &Block {
-        &self.shelves.children()[shelf].blocks.children()[block]
+    fn block(&self, (node_index, block): BlockPos) -> &Block {
+        &self.inner_nodes.children()[node_index].blocks.children()[block]
     }
 
-    fn block_mut(&mut self, (shelf, block): BlockPos) -> &mut Block {
-        self.shelves.child_mut(shelf).blocks.child_mut(block)
+    fn block_mut(&mut self, (node_index, block): BlockPos) -> &mut Block {
+        self.inner_nodes
+            .child_mut(node_index)
+            .blocks
+            .child_mut(block)
     }
 
     /// Records that a block gains or loses live keys at main revision `revision`. For a new key, call this before
     /// [`Self::insert`], which may split the block.
-    fn record_live_change(&mut self, (shelf, block): BlockPos, revision: i64, delta: isize) {
-        let shelf = self.shelves.child_mut(shelf);
-        shelf.blocks.child_mut(block).live.record(revision, delta);
-        shelf.live.record(revision, delta);
+    fn record_live_change(&mut self, (node_index, block): BlockPos, revision: i64, delta: isize) {
+        let inner_node = self.inner_nodes.child_mut(node_index);
+        inner_node
+            .blocks
+            .child_mut(block)
+            .live
+            .record(revision, delta);
+        inner_node.live.record(revision, delta);
         self.live_keys = self.live_keys.wrapping_add_signed(delta);
     }
 
     /// Returns the position of the block that covers `key`.
     fn locate_block(&self, key: &[u8]) -> BlockPos {
-        let shelf = self.shelves.child_index(key);
+        let node_index = self.inner_nodes.child_index(key);
         (
-            shelf,
-            self.shelves.children()[shelf].blocks.child_index(key),
+            node_index,
+            self.inner_nodes.children()[node_index]
+                .blocks
+                .child_index(key),
         )
     }
 
     /// Returns the next block.
-    fn next_block(&self, (shelf, block): BlockPos) -> Option<BlockPos> {
-        if block + 1 < self.shelves.children()[shelf].blocks.len() {
-            Some((shelf, block + 1))
+    fn next_block(&self, (node_index, block): BlockPos) -> Option<BlockPos> {
+        if block + 1 < self.inner_nodes.children()[node_index].blocks.len() {
+            Some((node_index, block + 1))
         } else {
-            (shelf + 1 < self.shelves.len()).then_some((shelf + 1, 0))
+            (node_index + 1 < self.inner_nodes.len()).then_some((node_index + 1, 0))
         }
     }
 
     /// Returns the block's lower bound, which is greater than all keys in earlier blocks and not greater than the
     /// block's first key.
-    fn first_key(&self, (shelf, block): BlockPos) -> Box<[u8]> {
-        let separator = self.shelves.children()[shelf].blocks.separator(block);
-        let separator = separator.or_else(|| self.shelves.separator(shelf));
+    fn first_key(&self, (node_index, block): BlockPos) -> Box<[u8]> {
+        let separator = self.inner_nodes.children()[node_index]
+            .blocks
+            .separator(block);
+        let separator = separator.or_else(|| self.inner_nodes.separator(node_index));
         separator.unwrap_or_default().into()
     }
 
@@ -377,19 +391,19 @@ impl Tree {
         key: &[u8],
         history: History,
     ) -> bool {
-        let shelf = &mut self.shelves.child_mut(block_pos.0).blocks;
-        let new_blocks = shelf.child_mut(block_pos.1).add(key_index, key, history);
+        let blocks = &mut self.inner_nodes.child_mut(block_pos.0).blocks;
+        let new_blocks = blocks.child_mut(block_pos.1).add(key_index, key, history);
         if new_blocks.is_empty() {
             return false;
         }
         for (separator, block) in new_blocks {
-            shelf.insert(&separator, block);
+            blocks.insert(&separator, block);
         }
-        if shelf.len() > SHELF_BLOCKS_MAX {
-            let (separator, right) = shelf.split();
-            let left = Shelf::new(std::mem::take(shelf));
-            *self.shelves.child_mut(block_pos.0) = left;
-            self.shelves.insert(&separator, Shelf::new(right));
+        if blocks.len() > INNER_NODE_BLOCKS_MAX {
+            let (separator, right) = blocks.split();
+            let left = InnerNode::new(std::mem::take(blocks));
+            *self.inner_nodes.child_mut(block_pos.0) = left;
+            self.inner_nodes.insert(&separator, InnerNode::new(right));
         }
         true
     }
@@ -397,21 +411,21 @@ impl Tree {
     /// Merges a small block into its predecessor. An empty block is removed, together with its parent node if it was
     /// the only child. Returns the position of the next block.
     fn merge_small(&mut self, block_pos: BlockPos) -> Option<BlockPos> {
-        let shelves = self.shelves.len();
-        let shelf = &mut self.shelves.child_mut(block_pos.0).blocks;
-        let (preceding, block) = shelf.children().split_at(block_pos.1);
-        let should_merge = block[0].len() == 0 && shelf.len() > 1
+        let inner_node_count = self.inner_nodes.len();
+        let blocks = &mut self.inner_nodes.child_mut(block_pos.0).blocks;
+        let (preceding, block) = blocks.children().split_at(block_pos.1);
+        let should_merge = block[0].len() == 0 && blocks.len() > 1
             || preceding
                 .last()
                 .is_some_and(|previous| previous.can_merge_with(&block[0]));
         if should_merge {
-            let block = shelf.remove(block_pos.1);
+            let block = blocks.remove(block_pos.1);
             if block.len() > 0 {
-                shelf.child_mut(block_pos.1 - 1).append(block);
+                blocks.child_mut(block_pos.1 - 1).append(block);
             }
-        } else if block[0].len() == 0 && shelves > 1 {
-            self.shelves.remove(block_pos.0);
-            return (block_pos.0 < self.shelves.len()).then_some((block_pos.0, 0));
+        } else if block[0].len() == 0 && inner_node_count > 1 {
+            self.inner_nodes.remove(block_pos.0);
+            return (block_pos.0 < self.inner_nodes.len()).then_some((block_pos.0, 0));
         } else {
             return self.next_block(block_pos);
         }

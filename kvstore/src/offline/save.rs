@@ -111,7 +111,7 @@ impl RunningChecksum {
         #[cfg(feature = "ring")]
         let found = self.hasher.clone().finish().as_ref().to_vec();
         #[cfg(not(feature = "ring"))]
-        let found = self.sum.clone().finalize();
+        let found = self.hasher.clone().finalize();
         if found[..] == self.tail[..] {
             return Ok(());
         }

@@ -27,7 +27,7 @@ fn parse_text(text: &str) -> Result<Membership, V2StoreError> {
 }
 
 #[test]
-fn parses_a_document_written_by_etcd() {
+fn parses_v2store_json_written_by_etcd() {
     let membership = parse(&etcd_document()).unwrap();
     let members: Vec<_> = membership.members().cloned().collect();
     let member = |id, name: &str, port: u16| Member {
@@ -52,7 +52,7 @@ fn parses_a_document_written_by_etcd() {
 }
 
 #[test]
-fn rendered_document_matches_the_fixture_accepted_by_etcd() {
+fn rendered_v2store_json_matches_the_fixture_accepted_by_etcd() {
     let membership = parse(&etcd_document()).unwrap();
     let rendered = render(&membership);
     assert_eq!(
@@ -160,7 +160,7 @@ fn parse_cluster(children: &str) -> Result<Membership, V2StoreError> {
 }
 
 #[test]
-fn invalid_documents_are_rejected_with_the_matching_error() {
+fn invalid_v2store_json_is_rejected_with_the_matching_error() {
     for bad in [
         "",
         "null",
@@ -268,7 +268,7 @@ proptest! {
     }
 
     #[test]
-    fn corrupt_documents_never_panic_the_parser(
+    fn corrupt_v2store_json_never_panics_the_parser(
         position in any::<prop::sample::Index>(),
         bytes in proptest::collection::vec(any::<u8>(), 0..4),
         is_truncated in any::<bool>(),

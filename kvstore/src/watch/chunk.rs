@@ -283,9 +283,9 @@ impl Chunk {
     /// Returns the total weight of the events that share a revision with the one at this index.
     fn revision_weight(&self, index: usize) -> usize {
         let (before, after) = self.events.split_at(index);
-        let is_same = |event: &&Event| event.revision().main == after[0].revision().main;
-        let events = before.iter().rev().take_while(is_same);
-        let events = events.chain(after.iter().take_while(is_same));
+        let has_same_revision = |event: &&Event| event.revision().main == after[0].revision().main;
+        let events = before.iter().rev().take_while(has_same_revision);
+        let events = events.chain(after.iter().take_while(has_same_revision));
         events.map(Event::weight).sum()
     }
 

@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_in_flight_notification_counts_against_a_tight_limit() {
+    fn in_flight_bytes_count_only_against_a_limit_below_the_queue_capacity() {
         let queue = Queue::new(1000);
         let large = Notification::new(1, 1, Content::Progress);
         queue.lock().push(large, 100, &mut Vec::new());

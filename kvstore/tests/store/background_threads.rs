@@ -128,7 +128,7 @@ fn a_background_thread_panic_stops_the_store_and_reports_its_message() {
 }
 
 #[test]
-fn late_entries_wait_only_for_an_unfinished_compaction_near_the_quota() {
+fn catch_up_entries_are_delayed_only_by_an_unfinished_compaction_near_the_quota() {
     for (pause_s, quota_bytes, should_wait) in [
         (3600, 4 << 20, true),
         (0, 4 << 20, false),

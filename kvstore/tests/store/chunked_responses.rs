@@ -210,7 +210,7 @@ fn a_sorted_range_holds_no_values() {
 }
 
 #[test]
-fn a_partial_range_stops_at_its_byte_limit() {
+fn a_range_page_stops_at_its_byte_limit_and_sets_more() {
     let (test_store, _) = cold_store();
     let page = test_store
         .store
@@ -291,7 +291,7 @@ fn a_response_survives_one_snapshot_install_but_not_two() {
 }
 
 #[test]
-fn apply_reads_little_for_a_response_and_nothing_if_no_client_waits() {
+fn apply_defers_large_range_reads_and_reads_nothing_if_no_client_waits() {
     for (is_awaited, bytes_max) in [(true, 512 << 10), (false, 0)] {
         let (mut test_store, bytes_read) = cold_store();
         test_store.store.defer_reads(move |_| is_awaited);

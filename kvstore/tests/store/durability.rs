@@ -95,7 +95,7 @@ fn write_history(test_store: &mut TestStore) {
 }
 
 #[test]
-fn after_any_commit_the_backend_is_the_state_after_some_entry() {
+fn replaying_the_log_after_any_backend_commit_restores_the_same_state() {
     let backend = Arc::new(GatedBackend::default());
     let mut test_store = TestStore::with_config(fast_flush_config(), backend.clone());
     write_history(&mut test_store);
@@ -147,7 +147,7 @@ fn after_any_commit_the_backend_is_the_state_after_some_entry() {
 }
 
 #[test]
-fn a_batch_carries_index_and_term_with_its_rows() {
+fn consistent_index_and_term_are_committed_in_the_same_batch_as_the_rows() {
     let backend = Arc::new(GatedBackend::default());
     let mut test_store = TestStore::with_config(fast_flush_config(), backend.clone());
     test_store.put("k", "v");
@@ -337,7 +337,7 @@ fn a_snapshot_has_all_applied_entries() {
 }
 
 #[test]
-fn a_store_that_never_flushed_has_no_image() {
+fn a_store_that_never_flushed_has_no_db_snapshot() {
     let test_store = TestStore::new();
     assert!(matches!(
         test_store.store.image(),

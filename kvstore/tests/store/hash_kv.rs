@@ -270,7 +270,7 @@ fn every_revision_hashes_correctly_during_and_after_compaction() {
 }
 
 #[test]
-fn a_tombstone_at_the_compaction_stays_in_the_database_but_in_no_hash() {
+fn a_tombstone_at_the_compact_revision_is_retained_but_not_hashed() {
     for has_other_keys in [false, true] {
         let mut stores = StorePair::new();
         stores.put("gone", "1");
@@ -415,7 +415,7 @@ fn hashes_computed_during_compactions_are_correct() {
 }
 
 #[test]
-fn a_large_store_hashes_a_compacted_revision_as_after_a_restart() {
+fn a_large_store_skips_compaction_hashes_and_hash_kv_is_the_same_after_a_restart() {
     let backend = Arc::new(MemoryBackend::default());
     let mut test_store = TestStore::with_backend(backend.clone());
     test_store.store.hash_compactions_up_to(1 << 20);

@@ -44,7 +44,8 @@ fn the_write_buffer_and_the_file_hold_the_same_history() {
     let main = test_store.store.reader().revision() + 1;
     let mut operations = Vec::new();
     let mut expected = Vec::new();
-    // The first two lengths are on either side of the threshold for packing.
+    // The first two ranges delete 1024 and 1025 keys: just at and just above the limit beyond which deletions are
+    // packed.
     for keys in [0..1024, 1024..2049, 2049..7000, 7000..9000] {
         let put_key = format!("put{}", keys.start);
         operations.extend([
@@ -88,7 +89,7 @@ fn the_write_buffer_and_the_file_hold_the_same_history() {
     assert_eq!(check(&TestStore::with_backend(backend)), hashes);
 }
 
-/// A backend that pauses before each compaction batch, until the test decides whether the batch fits.
+/// A backend that blocks before committing each compaction batch, until the test chooses the `CommitOutcome`.
 struct SteppedBackend {
     inner: BoltBackend,
     batches: mpsc::Sender<mpsc::Sender<CommitOutcome>>,
@@ -188,7 +189,7 @@ fn rows_after_compaction(store: &mut Store, backend: &dyn Backend, revision: i64
 }
 
 #[test]
-fn a_compaction_batch_may_coincide_with_a_large_delete() {
+fn a_large_delete_flushed_with_a_compaction_batch_is_crash_safe() {
     const KEYS: u32 = 1500;
     for outcome in [
         CommitOutcome::Committed,

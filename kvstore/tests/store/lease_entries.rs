@@ -29,7 +29,7 @@ fn checkpoint(id: i64, remaining_ttl: i64) -> InternalRaftRequest {
 }
 
 #[test]
-fn every_lease_change_is_reported_to_the_timers() {
+fn apply_reports_every_lease_grant_checkpoint_and_revocation() {
     let mut test_store = TestStore::new();
     let mut change = |request| test_store.apply(request).leases;
     let granted = LeaseChange::Granted { id: 7, ttl_s: 2 };

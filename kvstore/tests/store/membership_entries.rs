@@ -248,7 +248,7 @@ fn a_replayed_conf_change_has_its_original_result() {
 
 /// The member rows are as etcd 3.5.1 leaves them, with a member and the configuration of an older cluster.
 #[test]
-fn members_and_configuration_are_corrected_from_the_log() {
+fn stale_members_and_conf_state_are_corrected_from_the_raft_log() {
     let promotion = ConfChange {
         context: r#"{"id":3,"peerURLs":null,"isPromote":true}"#.into(),
         ..add(3, ConfChangeType::AddNode)
@@ -324,7 +324,7 @@ fn members_and_configuration_are_corrected_from_the_log() {
 
 /// `etcdutl snapshot restore` leaves the configuration of the old cluster in the database.
 #[test]
-fn the_configuration_comes_from_the_log_even_if_its_snapshot_has_no_document() {
+fn conf_state_is_corrected_from_the_log_even_if_the_snapshot_has_no_v2store_data() {
     let log = entries();
     for snapshot_index in 1..=log.len() {
         let backend = Arc::new(MemoryBackend::default());
@@ -393,7 +393,7 @@ fn an_etcd_3_4_database_gets_a_conf_state_and_term() {
 }
 
 #[test]
-fn a_change_reaches_the_backend_only_with_its_entry() {
+fn a_conf_change_is_not_persisted_until_its_entry_is_fully_applied() {
     let backend = Arc::new(MemoryBackend::default());
     let mut store = Store::open_on(fast_flush_config(), backend.clone()).unwrap();
     store.apply(1, 1, &Bytes::new()).unwrap();
@@ -470,7 +470,7 @@ fn the_schema_version_follows_the_cluster_version() {
 }
 
 #[test]
-fn members_that_etcd_3_4_stored_without_an_index_are_added_again() {
+fn replay_re_adds_members_that_etcd_3_4_stored_without_a_consistent_index() {
     let backend = Arc::new(MemoryBackend::default());
     let mut rows = Batch::default();
     rows.put(

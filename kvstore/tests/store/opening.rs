@@ -55,7 +55,7 @@ fn checking_installing_and_opening_each_read_the_file_once() {
 }
 
 #[test]
-fn a_file_is_renamed_before_it_is_indexed_but_not_before_it_is_validated() {
+fn a_received_database_is_renamed_after_validation_and_before_indexing() {
     let mut test_store = TestStore::new();
     test_store.put("key", &"v".repeat(3000));
     test_store.store.flush().unwrap();

@@ -188,7 +188,7 @@ fn an_etcd_3_5_consistent_index_may_lag_behind_the_snapshot() {
 }
 
 #[test]
-fn before_3_5_the_membership_comes_from_the_v2store_document() {
+fn before_3_5_the_membership_comes_from_the_v2store() {
     let document = fs::read(fixture("minimal-v2store.json")).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("received");

@@ -1,4 +1,4 @@
-//! Tests of complete databases: images that are sent to other members, and databases written by etcd.
+//! Tests of complete databases: snapshots that are sent to other members, and databases written by etcd.
 
 use std::{fs::File, path::Path, sync::Arc};
 
@@ -144,7 +144,7 @@ fn write_history(test_store: &mut TestStore) {
 }
 
 #[test]
-fn an_installed_image_reproduces_the_senders_state() {
+fn an_installed_snapshot_reproduces_the_senders_state() {
     let dir = tempfile::tempdir().unwrap();
     let mut sender = TestStore::new();
     write_history(&mut sender);

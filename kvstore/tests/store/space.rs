@@ -34,7 +34,7 @@ fn overwrite(test_store: &mut TestStore) -> i64 {
 }
 
 #[test]
-fn a_defragmentation_waits_for_an_image_and_then_frees_its_pages() {
+fn defragmentation_waits_for_an_open_db_snapshot_and_then_frees_its_pages() {
     let mut test_store = TestStore::new();
     let revision = overwrite(&mut test_store);
     let reader = test_store.store.reader();
@@ -105,7 +105,7 @@ fn near_the_quota_compaction_waits_for_a_response_until_half_the_free_space_is_u
 }
 
 #[test]
-fn a_compacted_value_is_absent_from_images_and_from_the_defragmented_file() {
+fn a_compacted_value_is_absent_from_db_snapshots_and_the_defragmented_file() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("db");
     let mut test_store =
@@ -139,7 +139,7 @@ fn a_compacted_value_is_absent_from_images_and_from_the_defragmented_file() {
 }
 
 #[test]
-fn a_compaction_while_an_image_is_held_stays_below_the_quota() {
+fn compaction_stays_below_the_quota_while_a_db_snapshot_is_open() {
     const QUOTA: u64 = 6_000_000;
     let config = StoreConfig {
         quota_bytes: QUOTA as i64,

@@ -158,7 +158,7 @@ fn up_to_3_6_a_txn_writes_even_if_it_reads_a_compacted_or_future_revision() {
 }
 
 #[test]
-fn unreadable_ranges_are_found_before_a_transaction_is_proposed() {
+fn check_txn_rejects_ranges_at_compacted_or_future_revisions() {
     let mut test_store = store_with_five_puts();
     test_store.compact(3).unwrap();
     let reader = test_store.store.reader();

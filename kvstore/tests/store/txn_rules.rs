@@ -276,7 +276,7 @@ fn a_rejected_transaction_writes_nothing() {
 }
 
 #[test]
-fn only_transactions_of_ranges_are_read_only() {
+fn a_txn_is_read_only_only_if_all_its_operations_are_ranges() {
     let request = |ops: Vec<RequestOp>| TxnRequest {
         failure: ops,
         ..Default::default()

@@ -17,7 +17,7 @@ use prost::Message;
 use crate::common::{TestStore, get};
 
 #[test]
-fn keys_are_grouped_by_resource_directory_or_word() {
+fn usage_groups_keys_by_kubernetes_resource_or_leading_key_segment() {
     // `<` ends the prefix of the report, and `|` ends the group.
     for case in [
         "</registry/pods/|default/web",
@@ -115,17 +115,17 @@ impl Fixture {
         assert_largest(&report.keys, keys, 5);
 
         let file = tempfile::NamedTempFile::new().unwrap();
-        let mut image = Vec::new();
+        let mut snapshot_bytes = Vec::new();
         reader
             .flushed_image()
             .unwrap()
-            .write_to(&mut image)
+            .write_to(&mut snapshot_bytes)
             .unwrap();
-        fs::write(&file, &image).unwrap();
+        fs::write(&file, &snapshot_bytes).unwrap();
         let mut file_report = usage::report_file(file.path(), prefix.as_bytes(), limit).unwrap();
         file_report.database_bytes = report.database_bytes;
         assert_eq!(file_report, report);
-        assert!(fs::read(&file).unwrap() == image);
+        assert!(fs::read(&file).unwrap() == snapshot_bytes);
     }
 }
 
@@ -150,7 +150,7 @@ fn assert_rows(
 }
 
 #[test]
-fn small_groups_are_summed_by_directory_and_can_be_ranked_by_live_bytes() {
+fn usage_merges_small_prefixes_into_their_parent_and_can_rank_by_live_bytes() {
     let mut fixture = Fixture::new();
     for n in 0..200 {
         fixture.change(&format!("/nodes/h{n}.example.com/status"), Some(100));
@@ -179,7 +179,7 @@ fn assert_largest(actual: &[NamedSizes], mut all_sizes: BTreeMap<&[u8], Sizes>, 
 
 proptest! {
     #[test]
-    fn a_group_has_a_short_name_and_ends_at_a_slash_if_there_is_one(key in vec(any::<u8>(), 1..300)) {
+    fn a_usage_prefix_has_bounded_length_and_ends_at_a_slash_if_the_key_has_one(key in vec(any::<u8>(), 1..300)) {
         let name = group(&key);
         prop_assert!((1..=GROUP_BYTES_MAX).contains(&name.len()));
         prop_assert_eq!(name[1..].ends_with(b"/"), key[1..key.len().min(GROUP_BYTES_MAX)].contains(&b'/'));
@@ -188,7 +188,7 @@ proptest! {
     }
 
     #[test]
-    fn a_store_and_its_snapshot_report_exactly_the_largest_groups(
+    fn usage_of_a_store_and_its_snapshot_lists_exactly_the_largest_prefixes(
         keys in vec("(/|/|a|b|1|a\\.b/){1,6}", 30),
         changes in vec((0..30_usize, option::weighted(0.8, 0..300_usize)), 0..100),
         prefix in "[/a]{0,2}",
@@ -205,7 +205,7 @@ proptest! {
 }
 
 #[test]
-fn long_histories_and_names_are_measured_in_steps_without_blocking_writes() {
+fn usage_of_long_histories_and_keys_is_measured_without_blocking_writes() {
     let mut fixture = Fixture::new();
     for n in 0..10_000 {
         fixture.change("/hot/key", (n % 7 != 0).then_some(n % 50));

@@ -178,7 +178,7 @@ pub struct Sender {
     options: SenderOptions,
     reader: Reader,
     queue: Arc<Queue>,
-    /// The first contiguous run of entries after startup, and an image of the database before those entries.
+    /// The first contiguous run of entries after startup, and a snapshot of the database before those entries.
     start: (Run, Option<Image>),
     /// Notified when a history has been created in the bucket.
     history_started: Notify,
@@ -200,7 +200,7 @@ impl Sender {
         Sender {
             destination: Arc::new(destination),
             reader: store.reader(),
-            start: (queue.run(), bases::image_at_start(store)),
+            start: (queue.run(), bases::snapshot_at_start(store)),
             history_started: Notify::new(),
             queue: Arc::new(queue),
             coverage: Mutex::new(Coverage::new(BACKUP_COVERED.gauge(recorder, &[]))),

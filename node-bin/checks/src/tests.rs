@@ -240,7 +240,7 @@ fn each_fault_is_reported_for_the_right_member() {
 }
 
 #[test]
-fn a_past_fault_is_a_hint_and_leaves_the_check_incomplete() {
+fn a_past_fault_is_reported_as_a_hint_and_its_check_as_inconclusive() {
     fn set_slow_history(histogram: &mut Histogram) {
         *histogram = Histogram::default();
         observe(histogram, 30.0, 0.3);
@@ -263,7 +263,7 @@ fn a_past_fault_is_a_hint_and_leaves_the_check_incomplete() {
 }
 
 #[test]
-fn a_backup_of_unknown_age_leaves_the_check_incomplete() {
+fn a_backup_of_unknown_age_makes_the_check_inconclusive() {
     let mut cluster = healthy_cluster();
     update_all(&mut cluster, |r| r.started = Some(START - 3e7));
     let report = examine(&cluster, |id| id == "backup");
@@ -374,7 +374,7 @@ fn a_scrape_is_summed_over_its_series() {
 }
 
 #[test]
-fn a_huge_scrape_gives_a_small_reading() {
+fn parsing_a_huge_metrics_scrape_retains_a_bounded_amount_of_data() {
     let lines = (0..5000).map(|n| {
         format!(
             "rafthttp_reconnects_total{{Remote=\"{}\",cause=\"{n:0200}\"}} 1\n\

@@ -22,7 +22,9 @@ use crate::{
     connection::Connection,
     members::Members,
     namespace::Namespace,
-    retry::{self, AUTH_OLD_REVISION, Backoff, RetryPolicy, STALE_TOKEN_ERRORS, may_stay_silent},
+    retry::{
+        self, AUTH_OLD_REVISION, Backoff, RetryPolicy, STALE_TOKEN_ERRORS, may_send_no_response,
+    },
     rpc::decode,
 };
 
@@ -401,12 +403,12 @@ impl Client {
             let mut rpc = Rpc::start(slot, config, path, headers, request, is_last).await?;
             rpc.set_namespace(&self.namespace, path);
             if matches!(kind, RpcKind::Stream | RpcKind::Duplex) {
-                let may_stay_silent = may_stay_silent(path, request);
-                if !may_stay_silent {
+                let may_send_no_response = may_send_no_response(path, request);
+                if !may_send_no_response {
                     rpc.responses.headers().await?;
                 }
                 let first_bytes = rpc.responses.wait_for_body();
-                if kind == RpcKind::Duplex || may_stay_silent {
+                if kind == RpcKind::Duplex || may_send_no_response {
                     let wait = REJECTION_WAIT.min(self.timeout / 2);
                     timeout(wait, first_bytes).await.unwrap_or(Ok(()))?;
                 } else {

@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_namespace_rejects_an_unknown_method() {
+    fn an_unknown_method_is_rejected_only_if_a_namespace_is_set() {
         let rewrite_request =
             |prefix: &'static str, path| Namespace(prefix.into()).request(path, Bytes::new());
         assert!(rewrite_request("", "/etcdserverpb.KV/Scan").is_ok());
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn no_range_leaves_the_namespace() {
+    fn key_ranges_are_confined_to_the_namespace_prefix() {
         for (range, expected) in [
             (("a", ""), ("n/a", "")),
             (("a", "b"), ("n/a", "n/b")),

@@ -116,7 +116,7 @@ pub(crate) fn is_member_error(error: &Error) -> bool {
 }
 
 /// Whether a healthy member may send nothing in response to the first request of a stream, not even the headers.
-pub(crate) fn may_stay_silent(path: &str, request: &Bytes) -> bool {
+pub(crate) fn may_send_no_response(path: &str, request: &Bytes) -> bool {
     if path != WatchRequest::PATH {
         return path.ends_with("Election/Observe");
     }

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flag_that_moves_data_is_reported_with_both_directories() {
+    fn a_flag_that_bypasses_existing_data_is_reported_with_the_old_and_new_path() {
         let root = root_with_old_data();
         fs::create_dir_all(root.path().join("n.etcd/member/snap")).unwrap();
         let file = format!("data-dir: {}/new\n", root.path().display());
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn the_advice_avoids_an_env_conflict_and_a_missing_wal() {
+    fn the_suggested_data_dir_fix_causes_no_env_conflict_and_no_missing_wal() {
         let root = root_with_old_data();
         let old_dir_env = [("ETCD_DATA_DIR", "@/old")];
         let data_dir_error = check_error(&root, "--data-dir=@/a/etcd", &old_dir_env).unwrap();
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn command_lines_that_do_not_move_data_are_accepted() {
+    fn command_lines_that_do_not_bypass_existing_data_are_accepted() {
         let root = root_with_old_data();
         symlink("old", root.path().join("etcd")).unwrap();
         let old_dir_env = &[("ETCD_DATA_DIR", "@/old")][..];

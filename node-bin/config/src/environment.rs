@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn image_defaults_apply_only_without_flags_and_variables() {
+    fn default_etcd_env_vars_apply_only_without_flags_or_an_overriding_env_var() {
         let name = |args: &[&str], extra_variables: &[(&str, &str)]| {
             let args: Vec<String> = args.iter().map(ToString::to_string).collect();
             let mut settings = command_line::parse(&args).unwrap().settings;
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn the_version_variable_of_images_is_ignored() {
+    fn the_etcd_version_env_var_is_ignored_and_reported_as_reserved() {
         let notes = apply(
             &mut Settings::default(),
             &variables(&[("ETCD_VERSION", "v3.6.1")]),

@@ -311,7 +311,7 @@ fn version_and_help_are_printed() {
 }
 
 #[test]
-fn the_printed_version_is_the_announced_one() {
+fn the_version_flag_prints_the_announced_server_version() {
     let variable = ("ETCD_ANNOUNCED_SERVER_VERSION", "3.7.3");
     let version_line = |command_line, variables: &[_]| {
         let outcome = load_args(command_line, variables, &mut Vec::new());
@@ -408,7 +408,7 @@ fn the_local_address_is_the_first_advertised_ip_that_is_not_loopback() {
 }
 
 #[test]
-fn the_announced_version_variable_applies_unless_the_file_has_the_key() {
+fn the_announced_version_env_var_applies_unless_the_config_file_sets_it() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("etcd.yaml");
     for (text, expected) in [

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn the_flag_is_advised_only_for_versions_that_are_known_to_work() {
+    fn announced_server_version_is_suggested_only_for_supported_cluster_versions() {
         let advice = |minor| advice_for_newer_cluster(Version::new(3, minor, 0));
         assert!(advice(7).contains(&format!("--announced-server-version={NEWEST} ")));
         assert!(advice(8).contains("--announced-server-version=3.8.0 "));

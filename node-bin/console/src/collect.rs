@@ -151,14 +151,14 @@ impl Collector {
                 let cache = caches.remove(&member.id)?;
                 Some(self.observe_member(member, position, cache))
             });
-        let survey = ClusterObservation {
+        let cluster_observation = ClusterObservation {
             members: join_all(observations).await,
             cluster: self.member.ids.cluster_id.to_string(),
             observer: self.member.id().to_string(),
             observed_at: unix_time(),
             has_names,
         };
-        let data = spawn_blocking(move || survey.json().to_string()).await;
+        let data = spawn_blocking(move || cluster_observation.json().to_string()).await;
         let data = Bytes::from(data.map_err(|error| error.to_string())?);
         state.data[usize::from(has_names)] = Some((Instant::now(), data.clone()));
         Ok(data)

@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn report_window_is_neither_too_short_nor_too_long() {
+    fn a_report_compares_with_a_sample_that_is_neither_too_recent_nor_too_old() {
         let history = history([0, 10]);
         let window_start = |timestamp| {
             history
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_become_events() {
+    fn leadership_and_peer_link_changes_are_recorded_as_timeline_events() {
         let mut history = history([0]);
         let mut now = reading(10.0);
         now.is_leader = Some(true);

@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failpoint_follows_its_terms() {
+    fn a_failpoint_with_a_count_of_one_fires_only_once() {
         let failpoints = Failpoints::default();
         assert_eq!(failpoints.reached("defragdbFail"), None);
         failpoints

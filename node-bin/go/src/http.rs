@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_origin_is_foreign_unless_it_is_the_host() {
+    fn a_request_is_cross_origin_unless_its_origin_matches_its_host() {
         for (origin, is_foreign) in [
             ("https://a:1", false),
             ("https://a:2", true),

@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_is_forced_only_when_stale_numbers_could_matter() {
+    fn a_commit_is_forced_only_when_uncommitted_writes_could_use_up_the_headroom() {
         for (headroom_mib, written_mib, seconds, expected) in [
             (1000, 499, 3600, false),
             (1000, 500, 0, true),

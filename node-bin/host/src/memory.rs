@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn the_budget_is_the_flag_or_a_quarter_of_a_low_limit() {
+    fn max_in_flight_bytes_defaults_to_a_quarter_of_the_memory_limit_up_to_512_mib() {
         assert_eq!(in_flight_bytes_within(None), 512 << 20);
         assert_eq!(in_flight_bytes_within(Some(8 << 30)), 512 << 20);
         assert_eq!(in_flight_bytes_within(Some(512 << 20)), 128 << 20);

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_low_memory_limit_reduces_the_cores() {
+    fn a_low_memory_limit_reduces_the_number_of_cores_used() {
         for (available, limit_mib, expected) in [
             (64, None, 64),
             (64, Some(160), 2),

@@ -299,7 +299,7 @@ async fn renewals_at_one_endpoint_share_a_stream_that_closes_cleanly() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn slow_and_overlapping_renewals_use_the_open_stream_if_no_other_can_open() {
+async fn lease_renewals_stay_on_the_open_stream_if_a_hedged_connection_hangs() {
     static IS_DRAINING: AtomicBool = AtomicBool::new(false);
     static HAS_HEDGED: AtomicBool = AtomicBool::new(false);
     let member = MemberProcess::start_in_temp_dir(&[]);

@@ -75,7 +75,7 @@ async fn a_cancelled_unlock_completes_in_the_background() {
 }
 
 #[tokio::test]
-async fn a_holder_that_is_dropped_keeps_the_lock() {
+async fn dropping_an_acquired_lock_does_not_release_it() {
     let (client, _member) = client_and_member();
     drop(client.lock("l", TTL).await.unwrap());
     let next = timeout(Duration::from_millis(300), client.lock("l", TTL));

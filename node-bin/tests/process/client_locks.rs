@@ -138,7 +138,7 @@ async fn a_lock_fails_with_the_cause_if_no_member_can_be_reached() {
 }
 
 #[tokio::test]
-async fn a_waiter_does_not_hold_the_lock() {
+async fn an_if_held_txn_succeeds_for_the_lock_holder_but_not_for_a_waiter() {
     let (client, _member) = client_and_member();
     let client = client.with_namespace("n/");
     let first = client.contend("l", "", TTL).await.unwrap();
@@ -151,7 +151,7 @@ async fn a_waiter_does_not_hold_the_lock() {
 }
 
 #[tokio::test]
-async fn a_plain_key_blocks_a_lock_and_a_waiter_fails_when_its_key_is_deleted() {
+async fn any_key_under_the_prefix_blocks_a_lock_and_deleting_a_waiter_key_fails_it() {
     let (client, _member) = client_and_member();
     client.put("jobs/1", "").await.unwrap();
     let waiter = client.contend("jobs", "", TTL).await.unwrap();
@@ -183,7 +183,7 @@ async fn a_holder_without_permission_detects_that_its_key_is_deleted() {
 }
 
 #[tokio::test]
-async fn an_observer_does_not_repeat_a_winner_after_a_compaction() {
+async fn an_election_observer_does_not_report_the_same_leader_again_after_a_compaction() {
     let (client, _member) = client_and_member();
     let winner = client.contend("e", "old", TTL).await.unwrap();
     let mut observer = client.observe("e");

@@ -79,7 +79,7 @@ fn move_last_member_dir(cluster: &Cluster, moved_dir: &Path) -> (Vec<MemberProce
 }
 
 #[test]
-fn a_rescued_member_does_not_rejoin_empty_and_starts_when_its_files_are_back() {
+fn a_member_whose_dir_was_moved_does_not_rejoin_empty_and_starts_once_it_is_back() {
     let cluster = Cluster::new(3, &[]);
     let _others = move_last_member_dir(&cluster, &cluster.default_data_dir(9));
     fs::rename(
@@ -91,7 +91,7 @@ fn a_rescued_member_does_not_rejoin_empty_and_starts_when_its_files_are_back() {
 }
 
 #[test]
-fn a_replacement_joins_next_to_a_rescued_snapshot() {
+fn a_replacement_member_joins_despite_a_rescue_snapshot_in_its_data_dir() {
     let cluster = Cluster::new(3, &["--strict-reconfig-check=false"]);
     let (others, id) = move_last_member_dir(&cluster, &cluster.default_data_dir(9));
     wait_for_cluster_version(others[0].ports);

@@ -241,7 +241,7 @@ fn doctor_reads_metrics_from_another_url_and_reports_a_full_prefix() {
 }
 
 #[test]
-fn doctor_confirms_matching_hashes_and_gives_shared_advice_once() {
+fn doctor_confirms_matching_hashes_and_prints_identical_advice_only_once() {
     let cluster = Cluster::new(3, &[]);
     let mut members = cluster.start();
     let ports = cluster.ports[0];

@@ -191,7 +191,7 @@ fn bootstrap_needs_all_initial_members_and_a_wiped_member_waits_for_its_cluster(
 }
 
 #[test]
-fn reinstalled_members_bootstrap_once_the_last_old_one_is_empty_too() {
+fn wiped_members_bootstrap_a_new_cluster_only_once_all_members_are_wiped() {
     let cluster = Cluster::new(3, &FLAGS);
     let mut members = cluster.start();
     eventually("put", || members[2].put("key", "old").is_ok());
@@ -213,7 +213,7 @@ fn reinstalled_members_bootstrap_once_the_last_old_one_is_empty_too() {
 }
 
 #[test]
-fn a_reinstalled_first_member_bootstraps_once_the_later_ones_are_empty_too() {
+fn a_wiped_first_member_bootstraps_only_once_the_members_added_later_are_wiped() {
     let cluster = Cluster::new(2, &FLAGS);
     let later_member = grow_cluster(&cluster).pop();
     let reinstall = |index| {

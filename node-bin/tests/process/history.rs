@@ -186,7 +186,7 @@ fn an_old_wal_is_not_applied_to_a_restored_database() {
 }
 
 #[test]
-fn the_start_marker_of_one_restored_database_does_not_apply_to_the_next() {
+fn a_database_restored_a_second_time_rejects_the_wal_of_the_first_restore() {
     let fixture = Fixture::populated(&[]);
     fs::remove_dir_all(fixture.path("wal")).unwrap();
     fixture.restore("wal");
@@ -302,7 +302,7 @@ fn assert_forces_new_cluster(command: impl Fn() -> std::process::Command, ports:
 }
 
 #[test]
-fn a_removed_member_can_be_forced_to_become_a_cluster() {
+fn force_new_cluster_works_on_a_removed_member() {
     let cluster = Cluster::new(2, &["--strict-reconfig-check=false"]);
     let mut members = cluster.start_leader_first();
     put_keys(&members[0], 0..10);

@@ -50,7 +50,7 @@ impl MemberProcess {
 }
 
 #[test]
-fn a_lease_is_renewed_through_every_member_and_restarts_under_the_next_leader() {
+fn a_lease_is_renewed_through_every_member_and_its_ttl_resets_on_a_leader_change() {
     let cluster = Cluster::new(3, &[]);
     let mut members = cluster.start_leader_first();
     let ttl = 10;

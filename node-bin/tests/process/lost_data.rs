@@ -88,7 +88,7 @@ fn a_wiped_first_member_notices_a_cluster_without_a_leader() {
 }
 
 #[test]
-fn a_new_leader_does_not_refill_a_wiped_first_member() {
+fn a_wiped_first_member_fails_to_start_even_after_a_leader_change() {
     let cluster = Cluster::new(3, &[]);
     let mut members = grow_cluster(&cluster);
     // An incorrect implementation would fail only with certain timing, so try several times.
@@ -117,7 +117,7 @@ fn a_wiped_first_member_notices_its_cluster_after_a_restart_too() {
 }
 
 #[test]
-fn the_hash_of_a_wiped_first_member_does_not_stop_the_others() {
+fn a_wiped_first_member_does_not_fail_the_initial_corrupt_check_of_its_peers() {
     let cluster = Cluster::new(2, &[]);
     let mut members = grow_cluster(&cluster);
     members[1].put("key", "real").unwrap();
@@ -156,7 +156,7 @@ fn a_stale_peer_does_not_stop_a_member_that_has_data() {
 }
 
 #[test]
-fn a_restored_member_that_met_its_old_cluster_stays_down_until_its_marker_is_deleted() {
+fn a_restored_member_contacted_by_its_old_cluster_is_blocked_by_a_lost_data_marker() {
     let cluster = Cluster::new(3, &[]);
     let mut members = grow_cluster(&cluster);
     let backup = cluster.default_data_dir(9);
@@ -182,7 +182,8 @@ fn a_restored_member_that_met_its_old_cluster_stays_down_until_its_marker_is_del
     let reason = startup_error(kubeadm_command(&cluster, 0));
     assert!(reason.contains("has lost data"), "{reason}");
     assert!(reason.contains("restore this member again"), "{reason}");
-    // A new leader of the old cluster would apply its log to the backup.
+    // The member must not start even while the old cluster is down, because a new leader of that cluster would apply
+    // its log on top of the restored backup.
     drop(members);
     let reason = startup_error(kubeadm_command(&cluster, 0));
     assert!(reason.contains("will not start while"), "{reason}");
@@ -241,7 +242,7 @@ fn a_member_that_was_left_out_of_a_compacted_restore_exits() {
 }
 
 #[test]
-fn a_wiped_member_known_to_its_peers_is_rejected_in_both_cluster_states() {
+fn a_wiped_member_known_to_its_peers_is_rejected_with_any_initial_cluster_state() {
     let cluster = Cluster::new(3, &[]);
     let mut members = cluster.start();
     for member in &members {

@@ -339,7 +339,7 @@ fn client_supplied_label_values_never_duplicate_a_series() {
 }
 
 #[test]
-fn the_backlog_is_empty_after_the_last_commit() {
+fn the_backlog_bytes_metric_returns_to_zero_after_a_write_is_committed() {
     let member = MemberProcess::start_in_temp_dir(&[]);
     let port = member.ports.client;
     assert_eq!(

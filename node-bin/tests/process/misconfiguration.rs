@@ -25,7 +25,7 @@ fn assert_diagnosed(endpoint: &str, cause: &str) {
 }
 
 #[test]
-fn a_peer_port_and_a_port_without_tls_are_recognized() {
+fn client_errors_diagnose_a_peer_port_and_https_to_a_plaintext_port() {
     let member = MemberProcess::start_in_temp_dir(&[]);
     assert_diagnosed(&url(member.ports.peer), "looks like a peer port");
     assert_diagnosed(
@@ -35,7 +35,7 @@ fn a_peer_port_and_a_port_without_tls_are_recognized() {
 }
 
 #[test]
-fn an_expired_certificate_and_a_port_with_tls_are_recognized() {
+fn an_expired_certificate_is_logged_and_http_to_a_tls_port_is_diagnosed() {
     let files = TlsFiles::new(
         &Authority::new("ca"),
         Leaf {
@@ -169,7 +169,7 @@ fn the_error_for_an_unreadable_tls_file_names_its_encoding() {
 }
 
 #[test]
-fn a_missing_client_certificate_and_a_wrong_host_name_are_recognized() {
+fn client_errors_diagnose_a_missing_client_certificate_and_a_wrong_host_name() {
     let files = TlsFiles::new(&Authority::new("ca"), LEAF);
     let ports = Ports::free();
     let _member = MemberProcess::spawn(mutual_tls_command(&files, ports), ports);

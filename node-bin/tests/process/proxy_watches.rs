@@ -203,7 +203,7 @@ async fn a_watcher_is_not_coalesced_into_a_watch_that_its_user_may_not_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_of_a_namespace_see_only_its_keys_and_its_proxies() {
+async fn a_namespaced_proxy_shows_only_its_keys_and_lists_proxies_as_members() {
     let member = MemberProcess::start_in_temp_dir(&[]);
     let flags = [
         "--namespace=n/",

@@ -212,7 +212,7 @@ fn with_zeroed_pages(intact: &Files, pages: impl IntoIterator<Item = usize>) -> 
 }
 
 #[test]
-fn each_source_is_used_when_the_others_are_gone() {
+fn repair_recovers_from_one_meta_page_only_the_database_or_only_the_wal() {
     // The first segments of seeds 2 and 3 are gone, and only seed 3 has a received database.
     let (intact, model) = generate_files(2);
     for meta in [0, 1] {
@@ -243,7 +243,7 @@ fn each_source_is_used_when_the_others_are_gone() {
 }
 
 #[test]
-fn salvage_finds_the_leaves_of_lost_branches_and_lists_what_is_missing() {
+fn salvage_recovers_leaf_pages_without_branch_or_meta_pages_and_reports_losses() {
     let (intact, model) = generate_files(2);
     let db = &intact[Path::new(DB)];
     for (pages, expected_text) in [

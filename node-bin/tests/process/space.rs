@@ -127,7 +127,7 @@ fn kubernetes_history_within_the_retention_is_not_compacted() {
 }
 
 #[test]
-fn a_full_member_remembers_the_age_of_its_history_across_restarts() {
+fn a_member_at_its_quota_remembers_revision_ages_across_restarts() {
     let data_dir = tempfile::tempdir().unwrap();
     let ages_file = data_dir.path().join("member/space.ages");
     let mut member = MemberProcess::start_single(
@@ -236,7 +236,7 @@ fn a_manually_raised_alarm_stays_unless_its_member_is_removed() {
 }
 
 #[test]
-fn a_full_prefix_rejects_only_its_own_new_keys() {
+fn a_prefix_over_its_quota_rejects_only_new_keys_under_that_prefix() {
     let flags = ["--quota-prefix=/wild/=400kB", "--quota-prefix=/a=b/=1GiB"];
     let member = MemberProcess::start_in_temp_dir(&flags);
     let value = "v".repeat(10_000);

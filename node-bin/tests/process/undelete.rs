@@ -130,7 +130,7 @@ fn missing_keys_are_restored_from_the_history_and_from_a_file() {
 }
 
 #[test]
-fn overwriting_does_not_take_the_leader_key_from_a_new_leader() {
+fn undelete_with_overwrite_skips_a_key_now_attached_to_another_lease() {
     let member = MemberProcess::start_in_temp_dir(&[]);
     for lease in [1, 2] {
         member.call(request::grant_lease(lease, 900)).unwrap();
@@ -216,7 +216,7 @@ fn the_printed_command_works_with_permissions_on_only_the_prefix() {
 }
 
 #[test]
-fn one_printed_command_undoes_all_steps_of_a_script() {
+fn one_suggested_undelete_command_restores_a_burst_of_range_deletes() {
     let member = MemberProcess::start_in_temp_dir(&[]);
     for step in 10..40 {
         member.put(&format!("{step}/a"), OLD_VALUE).unwrap();
@@ -275,7 +275,7 @@ fn without_progress_requests(member: Ports) -> Ports {
 }
 
 #[test]
-fn the_search_is_complete_behind_a_proxy_that_ignores_progress_requests() {
+fn undelete_finds_deletions_behind_a_proxy_that_ignores_progress_requests() {
     let member = MemberProcess::start_in_temp_dir(&[]);
     let revision = put_then_delete_all(&member, ["a/1", "a/2", "b"]);
     put_then_delete_all(&member, ["other"]);
@@ -301,7 +301,7 @@ fn the_search_is_complete_behind_a_proxy_that_ignores_progress_requests() {
 }
 
 #[test]
-fn the_search_notes_that_a_compaction_may_hide_part_of_a_burst() {
+fn undelete_warns_that_a_compaction_may_hide_earlier_deletions() {
     let member = MemberProcess::start_in_temp_dir(&[]);
     let keys = ["a/1", "a/2", "a/3"];
     for key in keys {
@@ -372,7 +372,7 @@ fn nothing_is_written_if_the_keys_would_exceed_the_quota() {
 }
 
 #[test]
-fn force_overrides_an_estimate_that_is_too_high() {
+fn the_force_flag_overrides_a_quota_check_that_overestimates_the_size() {
     let member = MemberProcess::start_in_temp_dir(&["--quota-backend-bytes=3000000"]);
     // Two such values are just too large for a page, which is the worst case for etcd.
     for batch in 0..5 {
@@ -493,7 +493,7 @@ fn run_with_held_write_in(
 }
 
 #[test]
-fn writes_and_lease_revocation_between_read_and_write_are_respected() {
+fn undelete_skips_keys_changed_or_whose_lease_is_revoked_while_it_runs() {
     let member = MemberProcess::start_in_temp_dir(&[]);
     member.call(request::grant_lease(1, 900)).unwrap();
     member

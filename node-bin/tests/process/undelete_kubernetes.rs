@@ -147,7 +147,7 @@ fn exactly_the_objects_of_the_namespace_are_restored_from_either_source() {
 }
 
 #[test]
-fn a_stuck_namespace_is_unmarked_and_a_partial_restore_can_be_repeated() {
+fn a_namespace_stuck_terminating_is_restored_and_a_partial_restore_can_be_repeated() {
     let kubernetes = Kubernetes::new("/registry", &[]);
     kubernetes.put(&["configmaps/shop/held"], ACTIVE);
     let expected = kubernetes.state();
@@ -164,7 +164,7 @@ fn a_stuck_namespace_is_unmarked_and_a_partial_restore_can_be_repeated() {
 }
 
 #[test]
-fn a_recreated_namespace_keeps_its_new_objects_and_earlier_deletions_are_offered() {
+fn undelete_keeps_new_objects_of_a_recreated_namespace_and_lists_older_deletions() {
     let kubernetes = Kubernetes::new("/registry", &[]);
     kubernetes.expect_error("--yes", "exists, and was not deleted");
     let first_revision = kubernetes.member.revision();
@@ -288,7 +288,7 @@ fn a_renewed_leader_lease_stops_the_restore_unless_it_is_forced() {
 }
 
 #[test]
-fn with_a_prefix_each_object_gets_its_own_revision_after_a_warning() {
+fn undelete_by_prefix_warns_and_writes_each_kubernetes_object_in_its_own_revision() {
     let kubernetes = Kubernetes::new("/registry", &[]);
     let member = &kubernetes.member;
     for key in ["a", "b", "/registry/pods/shop/late", "c"] {
@@ -326,7 +326,7 @@ fn invalid_selections_are_rejected() {
 }
 
 #[test]
-fn a_file_with_a_recreated_namespace_needs_a_revision() {
+fn restoring_a_recreated_namespace_from_a_snapshot_requires_the_rev_flag() {
     let kubernetes = Kubernetes::new("/registry", &[]);
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("now.db").display().to_string();
@@ -344,7 +344,7 @@ fn a_file_with_a_recreated_namespace_needs_a_revision() {
 }
 
 #[test]
-fn an_encrypted_namespace_may_have_been_marked_before_the_compaction() {
+fn an_encrypted_namespace_with_compacted_history_points_to_backup_export() {
     let kubernetes = Kubernetes::new("/registry", &[]);
     kubernetes.put(&[NAMESPACE], "k8s:enc:aescbc:v1:key:marked");
     let marked_revision = kubernetes.member.revision();

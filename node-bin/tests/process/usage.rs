@@ -53,7 +53,7 @@ fn counts(member: &MemberProcess, method: &str, prefix: &str) -> Counts {
 }
 
 #[test]
-fn du_adds_up_and_agrees_with_the_snapshot_and_the_stopped_member() {
+fn du_totals_are_consistent_and_match_a_snapshot_and_an_offline_data_dir() {
     let dir = tempfile::tempdir().unwrap();
     let [data_dir, file] =
         ["data", "snapshot.db"].map(|name| format!("{}/{name}", dir.path().display()));
@@ -217,7 +217,7 @@ fn rejected_watchers_count_as_failed_and_top_does_not_count_itself() {
 }
 
 #[test]
-fn load_on_many_small_groups_is_aggregated_under_their_directory() {
+fn top_aggregates_many_low_traffic_prefixes_under_their_parent_prefix() {
     let member = MemberProcess::start_in_temp_dir(&[]);
     for n in 0..600 {
         member
@@ -234,7 +234,7 @@ fn load_on_many_small_groups_is_aggregated_under_their_directory() {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs many loopback addresses")]
-fn many_small_clients_are_aggregated_under_their_prefix() {
+fn top_aggregates_many_low_traffic_clients_under_the_prefix_they_access() {
     let member = MemberProcess::start_in_temp_dir(&[]);
     member.put("/single/a", &"v".repeat(1_000_000)).unwrap();
     let length = JSON_RANGE.len();
@@ -270,7 +270,7 @@ fn many_small_clients_are_aggregated_under_their_prefix() {
 }
 
 #[test]
-fn top_combines_members_and_both_commands_work_without_space_or_a_leader() {
+fn top_merges_all_members_and_top_and_du_work_under_nospace_or_without_a_leader() {
     let cluster = Cluster::new(3, &[]);
     let mut members = cluster.start();
     for (index, member) in members.iter().enumerate().rev() {
@@ -314,7 +314,7 @@ fn top_combines_members_and_both_commands_work_without_space_or_a_leader() {
 }
 
 #[test]
-fn only_root_sees_the_reports_and_they_name_only_verified_users() {
+fn du_and_top_require_root_and_top_names_only_authenticated_users() {
     let member = MemberProcess::start_in_temp_dir(&["--bcrypt-cost=4"]);
     for line in [
         "user add root:secret",
@@ -352,7 +352,7 @@ fn only_root_sees_the_reports_and_they_name_only_verified_users() {
 }
 
 #[test]
-fn a_namespace_cannot_see_the_reports() {
+fn a_namespaced_client_cannot_send_du_or_top_requests() {
     for path in [SpaceRequest::PATH, LoadRequest::PATH] {
         assert!(
             Namespace("/tenant/".into())
@@ -378,7 +378,7 @@ fn invalid_options_are_explained() {
 }
 
 #[test]
-fn only_the_named_prefixes_have_metrics() {
+fn only_prefixes_given_in_the_metrics_prefix_flag_have_metrics() {
     let member = MemberProcess::start_in_temp_dir(&[
         "--metrics-prefix=/top/b/,/top/",
         "--metrics-prefix=/none/",

@@ -154,7 +154,7 @@ fn tokens_hosts_and_origins_are_checked_as_for_other_requests() {
 }
 
 #[test]
-fn a_socket_that_has_sent_no_request_is_notified_of_shutdown() {
+fn a_websocket_that_has_sent_no_request_is_notified_of_shutdown() {
     let mut member = MemberProcess::start_in_temp_dir(&[]);
     let mut socket = Socket::open(&member, "/v3/kv/range", "");
     member.terminate();

@@ -288,7 +288,7 @@ pub(crate) fn check_reports(
 /// other members repeatedly until the checks pass or fail.
 ///
 /// The member responds to queries in the meantime, so members that start simultaneously do not deadlock.
-pub(crate) async fn query_until_checked<S: Application>(
+pub(crate) async fn complete_startup_checks<S: Application>(
     settings: &Settings,
     url: &str,
     shared: &Shared<S>,
@@ -315,13 +315,14 @@ pub(crate) async fn query_until_checked<S: Application>(
         let (mut reports, _) = boot.fetch_reports(&urls).await;
         check_not_replaced(shared.cluster, &reports)?;
         reports.retain(|report| report.cluster == shared.cluster.0);
-        let is_done = check_reports(settings, startup, &reports)? || startup.urls.is_empty();
+        let are_checks_complete =
+            check_reports(settings, startup, &reports)? || startup.urls.is_empty();
         // A member that has run before joins raft after the first round of queries, even if nobody responded, because
         // all the URLs that it knows may be stale.
         shared
             .is_participating
-            .store(is_done || !startup.is_blank, Relaxed);
-        if is_done {
+            .store(are_checks_complete || !startup.is_blank, Relaxed);
+        if are_checks_complete {
             return Ok(());
         }
         sleep(QUERY_RETRY_DELAY).await;

@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_field_is_detected_unless_nil_dropped_or_from_an_earlier_release() {
+    fn an_unknown_field_is_an_error_unless_nil_listed_as_dropped_or_in_the_old_format() {
         let pay = |fee| NewCommand::Pay { amount: 5, fee };
         let error = read_as::<OldCommand>(&encode_marked(&pay(Some(1))), &[]).unwrap_err();
         assert!(error.contains("\"Pay.fee\""), "{error}");

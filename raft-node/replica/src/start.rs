@@ -98,7 +98,7 @@ pub(crate) async fn start<S: Application>(
         let shared = &task_supervisor.shared;
         if !shared.is_participating.load(Relaxed)
             && let Err(rejection) =
-                boot::query_until_checked(settings, &local_url, shared, &client).await
+                boot::complete_startup_checks(settings, &local_url, shared, &client).await
         {
             return rejection;
         }

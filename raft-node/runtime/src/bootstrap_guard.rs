@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_member_on_probation_waits_before_it_serves() {
+    async fn only_a_newly_bootstrapped_or_empty_member_waits_for_old_peers_before_serving() {
         let started = Instant::now();
         listen(|| false, || Some(MemberId(2))).await;
         assert_eq!(started.elapsed(), Duration::ZERO);

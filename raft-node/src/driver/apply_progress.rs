@@ -50,14 +50,14 @@ impl ApplyProgress {
             return;
         };
         let is_current_term = last.term == self.leadership.term;
-        let are_late = leader_commit.is_late(last.index);
+        let is_catching_up = leader_commit.is_catch_up_entry(last.index);
         let bytes = committed.iter().map(entry_bytes).sum();
         self.pending_bytes += bytes;
         let entries = cx.convert(committed);
         cx.effects.apply.push(ApplyTask::Entries {
             entries,
             bytes,
-            are_late,
+            is_catching_up,
         });
         if is_current_term && mem::take(&mut self.is_announcement_pending) {
             self.announce(cx, true);

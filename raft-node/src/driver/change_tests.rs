@@ -15,8 +15,8 @@ fn a_leader_survives_its_own_removal() {
     harness.propose(1);
     harness.event(Event::ConfChange(conf_change(1, 1)));
     assert_eq!(harness.conf_states[0].voters, [2, 3]);
-    // Its entry becomes durable, and is then committed by the others. raft-rs needs the leader's own progress both
-    // times.
+    // The removed leader's pending entry is first persisted locally, and then committed by the other members. raft-rs
+    // looks up the leader's own progress at both steps.
     harness.persist();
     harness.acknowledge(2, 3);
     harness.acknowledge(3, 3);
@@ -68,7 +68,7 @@ fn a_configuration_change_waits_until_its_commit_is_durable() {
 }
 
 #[test]
-fn a_leader_leaves_a_cluster_of_two_only_after_the_other_member_knows() {
+fn a_leader_of_two_applies_its_removal_only_after_the_follower_confirms_the_commit() {
     let departing_leader = || {
         let mut harness = leader_removing(1);
         harness.persist();
@@ -153,7 +153,7 @@ fn conf_change_type_numbers_match_etcd() {
 }
 
 #[test]
-fn a_change_before_a_snapshot_does_not_alter_its_configuration() {
+fn a_conf_change_older_than_a_received_snapshot_does_not_alter_the_membership() {
     let mut harness = Harness::new(3);
     harness.receive(Message {
         commit: 3,
@@ -226,7 +226,7 @@ fn a_vote_request_carries_the_commit_index_while_there_is_no_leader() {
 
 /// An etcd leader that has restarted after a torn write can send such an append.
 #[test]
-fn a_follower_commits_a_change_when_it_receives_the_next_one() {
+fn a_follower_commits_a_conf_change_when_it_receives_the_next_one() {
     let mut follower = Harness::new(3);
     let mut message = append(2, 1, 1, 2);
     for entry in &mut message.entries {

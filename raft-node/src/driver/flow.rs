@@ -76,7 +76,7 @@ struct Flow {
     /// Whether the follower was sent an append in this tick.
     has_sent_this_tick: bool,
     /// Whether the follower needs an append even if there are no entries for it.
-    is_due: bool,
+    needs_append: bool,
     /// Smoothed time until an append is acknowledged.
     latency: Option<Duration>,
 }
@@ -134,7 +134,7 @@ impl Flows {
             MessageType::HeartbeatResponse => {
                 flow.is_syncing = message.index > progress.matched;
                 let may_be_behind = progress.matched < last_index || flow.is_unreachable;
-                flow.is_due |= may_be_behind && !flow.has_sent_this_tick;
+                flow.needs_append |= may_be_behind && !flow.has_sent_this_tick;
             }
             MessageType::AppendResponse => {
                 flow.is_unreachable &=
@@ -154,7 +154,7 @@ impl Flows {
         if cx.is_leader() && raft.prs().get(id).is_some() {
             let flow = self.flow_mut(raft.term, id);
             flow.silent_ticks = usize::MAX;
-            flow.is_due |=
+            flow.needs_append |=
                 !mem::replace(&mut flow.is_unreachable, true) && !flow.has_sent_this_tick;
         }
     }
@@ -231,11 +231,14 @@ impl Flow {
         self.update(now, progress);
         let next_index = progress.next_idx;
         let is_probe = progress.state == ProgressState::Probe;
-        let (is_due, has_capacity) = match progress.state {
+        let (should_send, has_capacity) = match progress.state {
             ProgressState::Replicate => {
                 let has_capacity = self.has_capacity(&cx.config);
                 let has_updates = next_index <= log.last_index() || self.commit < announced_commit;
-                (self.is_due || has_capacity && has_updates, has_capacity)
+                (
+                    self.needs_append || has_capacity && has_updates,
+                    has_capacity,
+                )
             }
             // These probes follow the same rules as those in `admit_probe`.
             ProgressState::Probe if next_index < log.first_index() && !progress.paused => {
@@ -244,7 +247,7 @@ impl Flow {
             }
             _ => return None,
         };
-        if !is_due {
+        if !should_send {
             return None;
         }
         let append = match self.position {
@@ -390,7 +393,7 @@ impl Flow {
         self.commit = append.commit;
         self.probed_index = None;
         self.has_sent_this_tick = true;
-        self.is_due = false;
+        self.needs_append = false;
         self.position = Some((append.index, append.log_term));
         if let Some(last) = append.entries.last() {
             self.position = Some((last.index, last.term));

@@ -339,7 +339,8 @@ impl Fuzzer {
     fn run_once(&mut self) {
         self.loops.raft.run_once(self.now);
         let shared = self.loops.raft.shared();
-        // A queued message may prove a lost log in the later state in which it is handled.
+        // A message that was harmless when it was queued may count as evidence of a lost log by the time it is handled,
+        // because the state has changed. That is the only fatal error allowed.
         let has_failed = shared.watch_fatal().borrow().is_some();
         assert_eq!(has_failed, self.driver().status().log_lost);
         self.iterations_per_role[self.driver().status().role as usize] += 1;

@@ -117,10 +117,10 @@ impl Driver {
             }
             MessageType::Append => {
                 let committed = cx.log().committed;
-                let has_change = message.entries.iter().any(commit_index::is_conf_change);
+                let has_conf_change = message.entries.iter().any(commit_index::is_conf_change);
                 let result = self.leader_commit.step_append(cx, message);
                 commit_index::avoid_partial_bootstrap_commit(cx, committed);
-                if has_change {
+                if has_conf_change {
                     commit_index::commit_proven_entries(cx);
                 }
                 result

@@ -24,7 +24,7 @@ const QUERY_AFTER_TIMEOUTS: usize = 2;
 pub(super) struct LeaderCommit {
     index: u64,
     /// The last entry that was already committed when the leader sent it.
-    last_late_index: u64,
+    last_catch_up_index: u64,
     /// Ticks since the index was last received or requested.
     silent_ticks: usize,
     /// Whether a heartbeat has arrived since the last append.
@@ -39,8 +39,8 @@ impl LeaderCommit {
 
     /// Returns whether this member is still catching up when it applies the entry at `index`. A follower that keeps up is
     /// sent each entry before it is committed.
-    pub(super) fn is_late(&self, index: u64) -> bool {
-        index <= self.last_late_index
+    pub(super) fn is_catch_up_entry(&self, index: u64) -> bool {
+        index <= self.last_catch_up_index
     }
 
     /// Records the commit index in a leader's message, even if this member cannot accept the message's entries.
@@ -66,7 +66,9 @@ impl LeaderCommit {
                 .entries
                 .last()
                 .filter(|last| last.index <= message.commit);
-            self.last_late_index = self.last_late_index.max(last.map_or(0, |last| last.index));
+            self.last_catch_up_index = self
+                .last_catch_up_index
+                .max(last.map_or(0, |last| last.index));
             self.silent_ticks = 0;
         }
     }

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn the_only_voter_votes_for_an_unknown_member_only_if_it_may_be_outdated() {
+    fn the_only_voter_votes_for_an_unknown_member_only_if_it_may_not_campaign_alone() {
         for (may_campaign, vote) in [(true, 0), (false, 2)] {
             let mut harness = Harness::new(1);
             harness.driver.election.may_campaign_alone = Box::new(move || may_campaign);

@@ -88,8 +88,8 @@ impl Membership {
     /// Records configuration changes among the committed entries of the Ready `number`. Returns whether there is one;
     /// the commit index must then be synced.
     pub(super) fn on_committed(&mut self, number: u64, entries: &[Entry]) -> bool {
-        let is_change = |entry: &&Entry| entry.get_entry_type() == EntryType::EntryConfChange;
-        for entry in entries.iter().filter(is_change) {
+        let is_conf_change = |entry: &&Entry| entry.get_entry_type() == EntryType::EntryConfChange;
+        for entry in entries.iter().filter(is_conf_change) {
             self.index = entry.index;
             self.commit_ready_number = number;
             if let Some(change) = parse_conf_change(&entry.data)

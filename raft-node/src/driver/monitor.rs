@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_applies_nothing_is_stuck_only_if_clients_can_go_elsewhere() {
+    fn a_member_that_applies_nothing_is_marked_stuck_only_if_it_has_peers() {
         let idle_inputs = |has_others| HealthInputs {
             committed: 1,
             has_others,

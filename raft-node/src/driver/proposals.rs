@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn fenced_proposals_fail_with_the_next_terms_first_entry() {
+    fn fenced_proposals_fail_once_an_entry_of_a_later_term_is_applied() {
         let mut forwarded = ForwardedProposals::default();
         forwarded.add(Duration::from_secs(1), 4, true, &[1, 2].map(requester));
         forwarded.add(Duration::from_secs(2), 4, true, &[requester(3)]);

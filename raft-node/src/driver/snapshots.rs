@@ -151,7 +151,7 @@ impl Snapshots {
             ..
         } = *self;
         let durable = match self.durable.load(Ordering::Acquire) {
-            0 => return self.warn_without_snapshots(cx, applied),
+            0 => return self.warn_if_snapshots_unsupported(cx, applied),
             ALL_APPLIED => applied,
             durable => durable,
         };
@@ -168,10 +168,13 @@ impl Snapshots {
             return;
         }
         let entry_count = applied.saturating_sub(requested_index);
-        let is_due = entry_count > cx.config.snapshot_count
+        let is_snapshot_due = entry_count > cx.config.snapshot_count
             || (forced_index > requested_index && available >= forced_index)
             || (entry_count > 0 && self.applied_bytes > cx.config.snapshot_bytes);
-        if is_due && self.unsaved_count < UNSAVED_MAX && !membership.is_installing_snapshot() {
+        if is_snapshot_due
+            && self.unsaved_count < UNSAVED_MAX
+            && !membership.is_installing_snapshot()
+        {
             self.unsaved_count += 1;
             self.requested_index = applied;
             self.applied_bytes = 0;
@@ -191,12 +194,12 @@ impl Snapshots {
     }
 
     /// Warns once if a snapshot is due but the state machine will never allow one.
-    fn warn_without_snapshots(&mut self, cx: &Context, applied: u64) {
-        let is_due =
+    fn warn_if_snapshots_unsupported(&mut self, cx: &Context, applied: u64) {
+        let is_snapshot_due =
             applied > cx.config.snapshot_count || self.applied_bytes > cx.config.snapshot_bytes;
-        // Without a second owner, the index cannot rise.
-        let is_fixed = Arc::strong_count(&self.durable) == 1;
-        if is_due && is_fixed && !mem::replace(&mut self.has_warned, true) {
+        // The durable index can only advance if something else holds a reference to it.
+        let is_durable_index_fixed = Arc::strong_count(&self.durable) == 1;
+        if is_snapshot_due && is_durable_index_fixed && !mem::replace(&mut self.has_warned, true) {
             tracing::warn!(
                 local_member_id = %cx.id(),
                 "the Raft log keeps growing because no snapshot can be taken; implement `is_saved_by_snapshots` or \

@@ -185,7 +185,7 @@ fn leadership_is_transferred_only_if_a_majority_works_without_the_leader() {
 }
 
 #[test]
-fn leadership_goes_to_the_faster_member_and_after_a_failure_to_the_other() {
+fn a_transfer_targets_the_faster_follower_first_and_then_the_slower_one() {
     for (fast, slow) in [(2, 3), (3, 2)] {
         let mut harness = Harness::new(3).become_leader();
         harness.propose(1);
@@ -270,7 +270,7 @@ fn a_leader_that_commits_nothing_steps_down_with_exponential_backoff() {
 }
 
 #[test]
-fn a_working_minority_is_not_asked_to_take_over_from_a_leader_that_commits_nothing() {
+fn a_leader_that_commits_nothing_does_not_transfer_to_its_only_working_follower() {
     let mut harness = Harness::new(5).become_leader();
     harness.propose(2);
     harness.acknowledge(2, harness.driver.status().last_index);
@@ -402,7 +402,7 @@ fn the_log_stops_growing_while_no_snapshot_file_can_be_written() {
 }
 
 #[test]
-fn a_leader_transfers_leadership_when_its_log_must_not_grow() {
+fn a_leader_transfers_leadership_when_a_full_disk_prevents_snapshots() {
     let mut harness = Harness::with_config(3, |config| config.snapshot_bytes = 1).become_leader();
     harness
         .durable

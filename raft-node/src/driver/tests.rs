@@ -186,7 +186,7 @@ fn a_leader_with_a_stalled_disk_sends_heartbeats_and_transfers_leadership() {
 }
 
 #[test]
-fn entries_are_late_only_if_they_were_committed_before_they_were_sent() {
+fn entries_count_as_catch_up_only_if_committed_before_they_were_sent() {
     for (commit, expected) in [(1, false), (4, true)] {
         let mut harness = Harness::new(3);
         harness.receive(Message {
@@ -199,7 +199,10 @@ fn entries_are_late_only_if_they_were_committed_before_they_were_sent() {
         });
         harness.persist();
         let last = harness.tasks.iter().rev().find_map(|task| match task {
-            ApplyTask::Entries { are_late, .. } => Some(*are_late),
+            ApplyTask::Entries {
+                is_catching_up: are_late,
+                ..
+            } => Some(*are_late),
             _ => None,
         });
         assert_eq!(last, Some(expected));
@@ -207,7 +210,7 @@ fn entries_are_late_only_if_they_were_committed_before_they_were_sent() {
 }
 
 #[test]
-fn a_backlog_drops_appends_and_keeps_heartbeats() {
+fn a_follower_with_an_apply_backlog_drops_appends_but_responds_to_heartbeats() {
     let mut harness = Harness::with_config(3, |config| config.apply_backlog_bytes_max = 100);
     harness.receive(Message {
         commit: 4,
@@ -253,7 +256,7 @@ fn only_a_sole_voter_that_may_campaign_is_elected_before_the_first_tick() {
 }
 
 #[test]
-fn the_first_election_can_be_advanced_but_not_forced() {
+fn election_ticks_fast_forward_only_without_a_leader_and_never_to_the_timeout() {
     let mut harness = Harness::new(3);
     harness.event(Event::AdvanceElection { ticks: 8 });
     assert_eq!(harness.driver.cx.raw_node.raft.election_elapsed, 8);
@@ -300,7 +303,7 @@ fn a_proposal_bound_to_a_term_is_never_appended_in_another() {
 }
 
 #[test]
-fn leadership_is_announced_after_all_earlier_entries() {
+fn the_state_machine_learns_of_its_leadership_after_all_earlier_entries() {
     let mut harness = Harness::new(3);
     // An entry of term 2 that is not committed.
     harness.receive(append(2, 1, 1, 1));
@@ -345,7 +348,7 @@ fn harness_with_applied(proposals: u64, adjust: impl FnOnce(&mut NodeConfig)) ->
 }
 
 #[test]
-fn a_forced_snapshot_is_taken_once_enough_state_is_durable() {
+fn a_forced_snapshot_waits_until_the_state_is_durable_at_its_index() {
     let mut harness = harness_with_applied(5, |_| {});
     harness.event(Event::ForceSnapshot { index: 5 });
     for durable in [0, 3, 4] {

@@ -108,7 +108,7 @@ fn an_interrupted_bootstrap_can_be_repeated() {
 }
 
 #[test]
-fn a_forced_cluster_keeps_the_entries_that_a_later_change_proves_committed() {
+fn force_new_cluster_keeps_entries_that_a_later_conf_change_implies_are_committed() {
     let metadata = Metadata {
         node_id: MemberId(1),
         cluster_id: ClusterId(2),

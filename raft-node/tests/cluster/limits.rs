@@ -78,7 +78,7 @@ async fn cancelled_reads_release_their_budget() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_stop_waits_until_the_log_is_closed() {
+async fn stop_waits_for_the_log_to_close_even_after_a_cancelled_stop() {
     for _ in 0..10 {
         let dir = tempfile::tempdir().expect("a directory");
         let node = start_isolated(dir.path(), |_| {});

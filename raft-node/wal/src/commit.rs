@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proposed_change_proves_only_the_change_before_it() {
+    fn a_conf_change_implies_only_that_the_previous_conf_change_is_committed() {
         assert_eq!(proven_commit_for(""), 0);
         assert_eq!(proven_commit_for("..7.."), 0);
         assert_eq!(proven_commit_for("78"), 1);
@@ -80,14 +80,14 @@ mod tests {
     }
 
     #[test]
-    fn consecutive_changes_with_id_zero_are_never_split() {
+    fn consecutive_conf_changes_with_id_zero_are_never_partly_committed() {
         assert_eq!(proven_commit_for("00"), 0);
         assert_eq!(proven_commit_for("000.."), 0);
         assert_eq!(proven_commit_for("000.7.00"), 5);
     }
 
     #[test]
-    fn a_change_with_id_zero_proves_a_commit_if_a_normal_entry_precedes_it() {
+    fn an_id_zero_conf_change_after_a_normal_entry_implies_the_previous_is_committed() {
         assert_eq!(proven_commit_for("000.0.0"), 5);
     }
 }

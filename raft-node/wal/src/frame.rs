@@ -300,8 +300,8 @@ fn field(bytes: &[u8], offset: &mut usize, key: u8) -> Result<u64, RecordLenErro
         Some(found) if *found != key => return Err(RecordLenError::Invalid),
         Some(_) => *offset += 1,
     }
-    let is_short = bytes.len() - *offset < 10;
-    let error = if is_short {
+    let may_be_truncated = bytes.len() - *offset < 10;
+    let error = if may_be_truncated {
         RecordLenError::Truncated
     } else {
         RecordLenError::Invalid

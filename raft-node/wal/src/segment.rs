@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn sectors_are_aligned_to_the_file() {
+    fn empty_sector_detection_aligns_to_file_offsets() {
         let mut bytes = vec![1; 1200];
         assert!(!has_empty_sector(&bytes, 8));
         bytes[504..1016].fill(0);

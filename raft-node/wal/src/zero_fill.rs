@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_step_follows_the_speed_of_the_disk() {
+    fn the_zero_fill_step_size_adapts_to_the_disk_speed() {
         let mut step = ZeroStep::with_max(1 << 20);
         for (bytes_per_second, expected) in [(1e9, 1 << 20), (5e6, 64 << 10), (1e5, STEP_BYTES_MIN)]
         {

@@ -216,7 +216,7 @@ mod tests {
 
     /// etcd has no equivalent test, because it allocates the length that a frame declares.
     #[test]
-    fn a_declared_length_reserves_no_memory() {
+    fn a_declared_frame_length_is_not_preallocated() {
         let mut input = Input::default();
         input.feed(Bytes::from_static(b"ab"));
         assert!(input.take(1 << 40).is_none());

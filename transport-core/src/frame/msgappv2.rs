@@ -150,9 +150,9 @@ impl MsgAppEncoder {
 
 /// Encodes a frame header: the frame type, followed by a length or an entry count.
 #[inline]
-fn frame_header(tag: u8, number: usize) -> [u8; 9] {
+fn frame_header(tag: u8, length_or_count: usize) -> [u8; 9] {
     let mut header = [tag; 9];
-    header[1..].copy_from_slice(&(number as u64).to_be_bytes());
+    header[1..].copy_from_slice(&(length_or_count as u64).to_be_bytes());
     header
 }
 

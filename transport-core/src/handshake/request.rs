@@ -91,8 +91,8 @@ pub fn check_stream(
     }
     if !members.is_peer(from) {
         let urls = headers.peer_urls();
-        let introduction = (!urls.is_empty()).then_some(Introduction { id: from, urls });
-        return Err(Verdict::SenderNotFound(introduction));
+        let sender_info = (!urls.is_empty()).then_some(Introduction { id: from, urls });
+        return Err(Verdict::SenderNotFound(sender_info));
     }
     if headers.raft_to() != Some(&local.id.to_string()) {
         return Err(Verdict::ToFieldMismatch);

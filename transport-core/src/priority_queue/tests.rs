@@ -111,7 +111,7 @@ fn the_newest_heartbeat_wins() {
 }
 
 #[test]
-fn a_context_is_replaced_by_a_newer_context_or_a_higher_term_only() {
+fn merged_heartbeats_keep_their_context_until_a_newer_context_or_higher_term() {
     for (older, newer, expected) in [
         (
             heartbeat(2, 5, b"a"),
@@ -262,7 +262,7 @@ fn push_all_returns_whether_the_task_must_be_woken() {
 }
 
 #[test]
-fn reasons_have_distinct_labels() {
+fn drop_reasons_have_distinct_labels() {
     let labels: std::collections::BTreeSet<_> = DropReason::ALL
         .iter()
         .map(|reason| reason.as_str())

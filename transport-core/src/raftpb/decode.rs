@@ -285,7 +285,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_above_twelve_are_skipped_in_every_wire_type() {
+    fn field_numbers_above_12_are_skipped_for_every_wire_type() {
         let bytes = [
             &[0x08, 0x08, 0x10, 0x02][..],
             &[0x68, 0x07], // 13: `vote` in etcd, `request_snapshot` in raft-rs
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn the_footprint_of_entries_is_known_before_decoding() {
+    fn the_memory_size_of_entries_is_known_before_decoding() {
         let bytes =
             Bytes::from([b"\x08\x03\x62\x01x", &b"\x3a\x02\x10\x01".repeat(1000)[..]].concat());
         let entries = decode_message(bytes.clone()).unwrap().entries;

@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_scalars_and_an_entry_fit_the_buffer() {
+    fn a_message_with_maximum_field_values_round_trips() {
         let message = Message {
             msg_type: -1,
             to: u64::MAX,

@@ -42,14 +42,14 @@ pub struct EntryCache {
 /// A run of consecutive length-prefixed entries in a single buffer.
 #[derive(Debug)]
 struct EncodedRun {
-    prefixed: Bytes,
+    encoded_entries: Bytes,
     /// The last entry's data, if it is large enough to be referenced rather than copied.
     payload: Bytes,
 }
 
 impl EncodedRun {
     fn bytes(&self) -> usize {
-        size_of::<EncodedRun>() + self.prefixed.len() + self.payload.len()
+        size_of::<EncodedRun>() + self.encoded_entries.len() + self.payload.len()
     }
 }
 
@@ -213,7 +213,7 @@ impl EntryCache {
             return false;
         }
         if !cached.is_referenced() {
-            return run.prefixed[cached.end - cached.data_len..cached.end] == entry.data[..];
+            return run.encoded_entries[cached.end - cached.data_len..cached.end] == entry.data[..];
         }
         // The cache keeps the payload alive, so the same address implies the same bytes.
         run.payload.as_ptr() == entry.data.as_ptr() || run.payload == entry.data
@@ -260,8 +260,11 @@ impl EntryCache {
         if self.buffer.is_empty() {
             return;
         }
-        let prefixed = self.buffer.split().freeze();
-        let run = EncodedRun { prefixed, payload };
+        let encoded_entries = self.buffer.split().freeze();
+        let run = EncodedRun {
+            encoded_entries,
+            payload,
+        };
         self.bytes += run.bytes();
         self.runs.push_back(run);
     }
@@ -286,7 +289,7 @@ impl EntryCache {
             if last.is_referenced() {
                 payload = Some(run.payload.clone());
             }
-            Some((run.prefixed.slice(first.start..last.end), nested))
+            Some((run.encoded_entries.slice(first.start..last.end), nested))
         });
         SharedEntries::new(chunks, count)
     }

@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shrink_frees_memory_of_an_empty_output() {
+    fn shrink_frees_the_output_buffer_only_when_it_is_empty() {
         let payload = Bytes::from_static(&[7; REFERENCE_BYTES_MIN]);
         let mut output = Output::new();
         for _ in 0..100 {

@@ -31,18 +31,18 @@ impl Message {
     /// otherwise unused `reject_hint`, from which [`into_raft_rs_bytes`](Self::into_raft_rs_bytes) restores it.
     pub fn from_raft_rs_bytes(bytes: impl Into<Bytes>) -> Result<Message, DecodeError> {
         let bytes = bytes.into();
-        let mut common = decode_message(bytes.clone())?;
-        let is_lossless = (0..=LAST_COMMON_TYPE).contains(&common.msg_type)
+        let mut etcd_fields = decode_message(bytes.clone())?;
+        let is_lossless = (0..=LAST_COMMON_TYPE).contains(&etcd_fields.msg_type)
             && Part::Message.has_only_common_fields(Reader::new(&bytes, 0, bytes.len()))?;
         if !is_lossless {
-            return Ok(wrap(&common, bytes));
+            return Ok(wrap(&etcd_fields, bytes));
         }
-        if commit_term::is_vote(&common)
+        if commit_term::is_vote(&etcd_fields)
             && let Ok(field) = CommitTermField::decode(bytes)
         {
-            commit_term::store(&mut common, field.term);
+            commit_term::store(&mut etcd_fields, field.term);
         }
-        Ok(common)
+        Ok(etcd_fields)
     }
 
     /// Encodes the message as a raft-rs `eraftpb::Message`. Fails if the message is wrapped and its content is
@@ -83,18 +83,18 @@ impl Message {
     }
 }
 
-/// Wraps `encoded`, taking the type, sender, recipient and term from `common`.
-pub(super) fn wrap(common: &Message, encoded: Bytes) -> Message {
-    let route = match common.msg_type {
+/// Wraps `encoded`, taking the type, sender, recipient and term from `etcd_fields`.
+pub(super) fn wrap(etcd_fields: &Message, encoded: Bytes) -> Message {
+    let route = match etcd_fields.msg_type {
         known @ 0..=LAST_COMMON_TYPE => known,
         // A message type that only a fork of raft-rs defines is routed like an append, because it may be large.
         _ => MessageType::Append as i32,
     };
     Message {
         msg_type: WRAPPED_TYPE_OFFSET + route,
-        to: common.to,
-        from: common.from,
-        term: common.term,
+        to: etcd_fields.to,
+        from: etcd_fields.from,
+        term: etcd_fields.term,
         context: encoded,
         ..Message::default()
     }
@@ -103,12 +103,12 @@ pub(super) fn wrap(common: &Message, encoded: Bytes) -> Message {
 /// Decodes the etcd fields of a wrapped message. This enforces the limits of [`decode_message`] before any other
 /// decoder sees the bytes.
 pub(super) fn common_fields(wrapped: &Message) -> Result<Message, DecodeError> {
-    let common = decode_message(wrapped.context.clone())?;
+    let etcd_fields = decode_message(wrapped.context.clone())?;
     // The transport has validated only the wrapper's type, sender and recipient, so the inner message must match the
     // wrapper.
     let header = |m: &Message| (m.msg_type, m.to, m.from, m.term);
-    match header(&wrap(&common, Bytes::new())) == header(wrapped) {
-        true => Ok(common),
+    match header(&wrap(&etcd_fields, Bytes::new())) == header(wrapped) {
+        true => Ok(etcd_fields),
         false => Err(DecodeError::WrappedMismatch),
     }
 }

@@ -175,7 +175,7 @@ fn an_empty_snapshot_converts_to_none_except_in_snapshot_messages() {
 }
 
 #[test]
-fn configuration_changes_are_renumbered() {
+fn conf_change_types_map_from_etcd_to_raft_rs_numbers() {
     let change = |change_type: i32| ConfChange {
         id: 9,
         change_type,
@@ -198,7 +198,7 @@ fn configuration_changes_are_renumbered() {
 }
 
 #[test]
-fn a_vote_keeps_its_commit_term_and_remains_an_ordinary_vote() {
+fn vote_messages_round_trip_commit_term_without_being_wrapped() {
     use protobuf::Message as _;
     use raft_rs::MessageType::*;
     for msg_type in [

@@ -116,7 +116,7 @@ fn etcd_3_5_and_3_6_frames_decode_to_the_same_messages() {
 }
 
 #[test]
-fn encoding_matches_the_sparse_bytes_that_old_etcd_versions_decode() {
+fn encoding_omits_zero_fields_and_matches_bytes_that_old_etcd_versions_decode() {
     for file in ["golden-35.txt", "golden-36.txt"] {
         let text = String::from_utf8(fixture(file)).unwrap();
         let sparse = text.lines().filter(|line| line.contains(" <nil> "));
@@ -189,7 +189,7 @@ fn decodes_the_append_stream_of_etcd_main() {
 }
 
 #[test]
-fn the_append_stream_differs_from_etcd_only_by_omitting_zero_types() {
+fn the_append_stream_matches_etcd_except_for_omitted_zero_type_fields() {
     let mut encoder = MsgAppEncoder::new();
     for (message_index, expected_hex, expected_len) in [
         (0, "00", 2),

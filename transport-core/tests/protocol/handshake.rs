@@ -68,7 +68,7 @@ fn a_captured_stream_request_is_accepted_and_matches_the_generated_one() {
 }
 
 #[test]
-fn captured_posts_are_accepted_with_their_introduction() {
+fn captured_posts_are_accepted_and_yield_the_sender_id_and_urls() {
     for name in [
         "pipeline-posts-from-3.5.1.http",
         "snapshot-post-head-3.7.3.http",
@@ -83,10 +83,10 @@ fn captured_posts_are_accepted_with_their_introduction() {
             let captured_headers = Headers::new(&request.headers);
             let cluster = captured_headers.cluster_id().unwrap().parse().unwrap();
             let local = Identity::new(LOCAL, cluster, Version::new(3, 6, 0));
-            let introduction = check_post(&local, &Method::POST, &request.headers).unwrap();
-            let introduction = introduction.unwrap();
-            assert_eq!(Some(introduction.id), captured_headers.server_from());
-            assert_eq!(introduction.urls.len(), 1);
+            let sender_info = check_post(&local, &Method::POST, &request.headers).unwrap();
+            let sender_info = sender_info.unwrap();
+            assert_eq!(Some(sender_info.id), captured_headers.server_from());
+            assert_eq!(sender_info.urls.len(), 1);
         }
     }
 }
@@ -114,7 +114,7 @@ fn check_stream_request(path: &str, changes: &[(&str, &str)]) -> Result<StreamRe
 fn stream_requests_are_validated_as_in_etcd() {
     let valid_path = "/raft/stream/message/8129e03717912765";
     let accepted = |kind| Ok(StreamRequest { kind, from: PEER });
-    let introduction = Introduction {
+    let sender_info = Introduction {
         id: MemberId(0x1234),
         urls: vec!["http://a:1".into(), "http://b:2".into()],
     };
@@ -164,7 +164,7 @@ fn stream_requests_are_validated_as_in_etcd() {
         (
             "/raft/stream/message/1234",
             &[("x-peerurls", "http://a:1,http://b:2")],
-            Err(Verdict::SenderNotFound(Some(introduction))),
+            Err(Verdict::SenderNotFound(Some(sender_info))),
         ),
         (
             valid_path,
@@ -226,7 +226,7 @@ fn stream_requests_are_validated_as_in_etcd() {
 }
 
 #[test]
-fn an_introduction_needs_an_id_and_urls() {
+fn a_post_identifies_its_sender_only_with_both_an_id_and_peer_urls() {
     let post = |changes: &[(&str, &str)]| check_post(&identity(), &Method::POST, &headers(changes));
     assert_eq!(post(&[]), Ok(None));
     assert_eq!(
@@ -237,9 +237,9 @@ fn an_introduction_needs_an_id_and_urls() {
         post(&[("x-peerurls", "http://a:1"), ("x-server-from", "z")]),
         Ok(None)
     );
-    let introduction = post(&[("x-peerurls", "http://a:1")]).unwrap().unwrap();
+    let sender_info = post(&[("x-peerurls", "http://a:1")]).unwrap().unwrap();
     assert_eq!(
-        (introduction.id, &introduction.urls[..]),
+        (sender_info.id, &sender_info.urls[..]),
         (PEER, &["http://a:1".to_owned()][..])
     );
     let too_many_urls = "http://a:1,".repeat(1000);
@@ -279,7 +279,7 @@ fn no_rejection_has_status_403_and_each_body_ends_in_one_newline() {
 }
 
 #[test]
-fn dial_responses_map_to_the_expected_verdicts() {
+fn stream_dial_responses_are_classified_by_status_version_and_body() {
     let local = Version::new(3, 6, 0);
     let code = |code| StatusCode::from_u16(code).unwrap();
     for (version, status, body, expected) in [
@@ -342,7 +342,7 @@ fn dial_responses_map_to_the_expected_verdicts() {
 }
 
 #[test]
-fn post_responses_map_to_the_expected_verdicts() {
+fn post_responses_are_classified_by_status_and_body() {
     let code = |code| StatusCode::from_u16(code).unwrap();
     for (status, body, expected) in [
         (204, "", PostVerdict::Delivered),

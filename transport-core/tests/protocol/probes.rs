@@ -133,7 +133,7 @@ fn parse_response(bytes: &[u8]) -> Option<Response> {
 }
 
 #[test]
-fn responses_match_those_of_etcd() {
+fn peer_handler_responses_match_those_captured_from_etcd() {
     let probes = probes();
     assert_eq!(probes.len(), 21);
     for probe in probes {

@@ -81,7 +81,7 @@ fn concat_chunks(mut output: Output, payloads: &[&Bytes]) -> (Vec<u8>, usize) {
 
 proptest! {
     #[test]
-    fn output_matches_a_plain_buffer_and_copies_no_large_payload(
+    fn zero_copy_output_matches_a_plain_buffer_and_copies_no_large_payload(
         messages in vec(message(), 0..8),
         appends in appends(),
     ) {

@@ -135,7 +135,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 proptest! {
     #[test]
-    fn shared_entries_have_the_same_bytes_as_encoded_ones(
+    fn cached_entry_encodings_match_freshly_encoded_ones(
         steps in vec(step(), 1..50),
         bound in prop_oneof![Just(0usize), Just(30_000), Just(ENTRY_CACHE_BYTES)],
     ) {
@@ -179,7 +179,7 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_entries_are_shared_only_if_contiguous(mut entries in vec(entry(), 1..8), first in any::<u64>(), gap in 0usize..20) {
+    fn entry_encodings_are_cached_only_for_contiguous_indexes(mut entries in vec(entry(), 1..8), first in any::<u64>(), gap in 0usize..20) {
         let mut cache = EntryCache::new(ENTRY_CACHE_BYTES);
         prop_assert!(cache.share(&mut append(&entries[..0])).is_none());
         for (i, entry) in entries.iter_mut().enumerate() {
@@ -222,7 +222,8 @@ fn an_entry_is_not_mistaken_for_another_with_the_same_index_and_term() {
         for new_size in sizes {
             for (same_bytes, preceding_size) in [(true, 3), (false, 3), (true, 0), (false, 0)] {
                 let mut cache = EntryCache::new(ENTRY_CACHE_BYTES);
-                // Another entry follows the checked one, and its payload ends the run.
+                // The entry under test is the middle one. The last entry is large enough for its data to be referenced
+                // rather than copied, which closes the `EncodedRun`.
                 let cached = entries(7, 1, &[preceding_size, old_size, large]);
                 let mut follower = Follower::default();
                 assert!(follower.send(&mut cache, &cached));

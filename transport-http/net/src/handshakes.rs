@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn causes_are_listed_in_declaration_order() {
+    fn handshake_failure_causes_are_listed_in_declaration_order() {
         for (index, cause) in HandshakeCause::ALL.into_iter().enumerate() {
             assert_eq!(cause as usize, index);
         }

@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_the_host_and_port_of_the_winning_url_are_pinned() {
+    async fn an_ip_address_is_pinned_only_for_the_host_and_port_that_was_used() {
         let pinned = PinnedAddresses::default();
         let connected = [("http://a:1", ip(1)), ("http://b:1", ip(2))];
         let _pin = pin(&pinned, &connected, "https://b:1").await;
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_newest_live_pin_is_used() {
+    async fn the_most_recently_pinned_address_is_used_until_its_pin_is_dropped() {
         const URL: &str = "http://a:1";
         let pinned = PinnedAddresses::default();
         let old = pin(&pinned, &[(URL, ip(1))], URL).await;

@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_sorted_and_never_empty() {
+    fn url_lists_are_sorted_and_must_not_be_empty() {
         let urls = PeerUrl::parse_list(&["http://b:1", "http://a:2"]).unwrap();
         assert_eq!(urls[0].as_str(), "http://a:2");
         assert_eq!(PeerUrl::parse_list::<&str>(&[]), Err(UrlError::None));

@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stalled_connection_is_evicted_before_an_idle_one_only_if_abandoned() {
+    async fn a_stalled_connection_is_evicted_before_an_idle_one_only_after_a_timeout() {
         for (delay, is_abandoned) in [(ABANDONED_AFTER / 2, false), (ABANDONED_AFTER, true)] {
             let limit = ConnectionLimit::new("test", 2);
             let (stalled, _delivery) = admit_stalled(&limit).await;
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_probe_port_evicts_slow_deliveries_but_spares_new_connections() {
+    async fn a_health_probe_port_evicts_slow_readers_but_not_new_connections() {
         let limit = ConnectionLimit::for_probes("test", 4);
         let mut slow_clients = Vec::new();
         for _ in 0..4 {

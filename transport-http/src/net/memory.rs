@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_cut_resets_both_ends_but_not_new_connections() {
+    async fn cutting_the_network_resets_open_connections_but_allows_new_ones() {
         let network = MemoryNetwork::default();
         let (mut client, mut server) = connection(&network).await;
         client.write_all(b"ping").await.unwrap();

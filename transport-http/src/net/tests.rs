@@ -63,7 +63,7 @@ async fn the_first_url_to_connect_becomes_the_current_url() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_tries_the_url_that_failed_most_recently_last() {
+async fn a_client_prefers_the_least_recently_failed_url() {
     let client = Client::new(dialer(BlackholeConnector));
     let urls = ["http://hole:1", "http://hole:2"].map(String::from);
     for (first, second) in [(0, 1), (1, 0), (0, 1)] {

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unreachable_url_rotates_once() {
+    fn marking_a_url_unreachable_twice_advances_the_picker_only_once() {
         let picker = picker(&["http://a:1", "http://b:1"]);
         let first = picker.pick();
         picker.mark_unreachable(&first);

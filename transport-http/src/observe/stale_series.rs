@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_series_is_hidden_while_it_has_no_handle() {
+    fn a_peers_metrics_are_hidden_once_its_last_registration_is_dropped() {
         let series = StaleSeries::default();
         let peer = series.register(MemberId(0xb));
         let remote = series.register(MemberId(0xb));

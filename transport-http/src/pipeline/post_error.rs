@@ -58,9 +58,9 @@ pub(crate) fn check_response(
         }
         PostVerdict::Removed | PostVerdict::PreconditionFailed | PostVerdict::Unexpected(_) => {
             // A proxy or an authentication layer may quote a secret header in its response.
-            let is_safe =
+            let is_body_safe_to_log =
                 env.config.request_headers.is_empty() || env.is_from_member(&head.headers);
-            let text = if is_safe {
+            let text = if is_body_safe_to_log {
                 excerpt(body)
             } else {
                 "(redacted)".into()

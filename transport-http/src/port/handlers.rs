@@ -118,8 +118,8 @@ impl<R: Raft> Transport<R> {
                 request.uri().path(),
                 request.headers(),
             );
-            if let Verdict::SenderNotFound(Some(introduction)) = verdict {
-                self.discover_remote(introduction);
+            if let Verdict::SenderNotFound(Some(sender_info)) = verdict {
+                self.discover_remote(sender_info);
             }
         })?;
         let peer_table = self.peer_table();
@@ -146,11 +146,11 @@ impl<R: Raft> Transport<R> {
         let shared = &self.0;
         let log = &shared.env.rejections;
         let check_result = check_post(&shared.env.identity, request.method(), request.headers());
-        let introduction =
+        let sender_info =
             check_result.inspect_err(|verdict| log.log_incompatible(verdict, request.headers()))?;
-        introduction
+        sender_info
             .iter()
-            .for_each(|introduction| self.discover_remote(introduction));
+            .for_each(|sender_info| self.discover_remote(sender_info));
         let from = Headers::new(request.headers()).server_from();
         let (bytes, mut reservation) = self
             .read_message(request)
@@ -168,7 +168,7 @@ impl<R: Raft> Transport<R> {
         let sender = self.peer_table().context(MemberId(message.from)).cloned();
         if let Some(sender) = &sender {
             sender.count_received(length);
-        } else if introduction.is_none() {
+        } else if sender_info.is_none() {
             self.warn_about_missing_urls(MemberId(message.from));
         }
         let count_dropped = |reason| match &sender {

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_window_must_reach_the_minimum_byte_count() {
+    fn a_request_body_must_deliver_a_minimum_number_of_bytes_per_time_window() {
         let mut progress = BodyProgress {
             bytes_min: 100,
             window: Duration::from_secs(10),

@@ -84,13 +84,13 @@ impl<R: Raft> Transport<R> {
         headers: &HeaderMap,
     ) -> Result<Option<MemberId>, Verdict> {
         let env = &self.0.env;
-        let introduction = check_post(&env.identity, method, headers).inspect_err(|verdict| {
+        let sender_info = check_post(&env.identity, method, headers).inspect_err(|verdict| {
             env.metrics.snapshot_rejected();
             env.rejections.log_incompatible(verdict, headers);
         })?;
-        introduction
+        sender_info
             .iter()
-            .for_each(|introduction| self.discover_remote(introduction));
+            .for_each(|sender_info| self.discover_remote(sender_info));
         Ok(Headers::new(headers).server_from())
     }
 

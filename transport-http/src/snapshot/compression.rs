@@ -43,8 +43,8 @@ pub(crate) fn compress(uncompressed: Bytes) -> Bytes {
 }
 
 #[cfg(not(feature = "zstd"))]
-pub(crate) fn compress(plain: Bytes) -> Bytes {
-    plain
+pub(crate) fn compress(uncompressed: Bytes) -> Bytes {
+    uncompressed
 }
 
 /// Decompresses a block, allocating no more than its declared length.

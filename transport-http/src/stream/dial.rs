@@ -93,8 +93,12 @@ pub(crate) struct DialLimit(RateLimit);
 impl DialLimit {
     /// Allows `frequency` dials per second. Zero, negative and non-finite values mean 10.
     pub(crate) fn new(frequency: f64) -> Self {
-        let is_set = frequency.is_finite() && frequency > 0.0;
-        let frequency = if is_set { frequency } else { DEFAULT_FREQUENCY };
+        let is_frequency_valid = frequency.is_finite() && frequency > 0.0;
+        let frequency = if is_frequency_valid {
+            frequency
+        } else {
+            DEFAULT_FREQUENCY
+        };
         // Between a microsecond and a day.
         let period = Duration::from_secs_f64((1.0 / frequency).clamp(1e-6, 86_400.0));
         DialLimit(RateLimit::new(period, NonZeroU32::MIN))
@@ -222,7 +226,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_frequency_is_per_second() {
+    async fn the_dial_rate_limit_is_in_dials_per_second() {
         assert_eq!(dial_times_ms(&DialLimit::new(2.0), 3).await, [0, 500, 1000]);
         assert_eq!(dial_times_ms(&DialLimit::new(f64::NAN), 2).await, [0, 100]);
     }

@@ -223,8 +223,8 @@ async fn remotes_are_dropped_when_they_expire_or_their_member_is_removed() {
     let net = MemoryNetwork::default();
     let a = start_member(&net, 1);
     let urls = "http://127.0.0.1:9";
-    introduce(&net, 5, urls).await;
-    introduce(&net, 6, urls).await;
+    post_with_peer_urls(&net, 5, urls).await;
+    post_with_peer_urls(&net, 6, urls).await;
     for pinned_id in [7, 8] {
         let urls = [urls.to_owned()];
         a.transport.add_remote(MemberId(pinned_id), &urls).unwrap();
@@ -284,7 +284,7 @@ async fn pipeline_workers_start_on_demand_and_exit_when_idle() {
 }
 
 /// Posts an empty message from `from`, with its URL, to member 1.
-async fn introduce(net: &MemoryNetwork, from: u64, urls: &str) {
+async fn post_with_peer_urls(net: &MemoryNetwork, from: u64, urls: &str) {
     let url = PeerUrl::parse("http://127.0.0.1:1").unwrap();
     let mut io = net.connect(&url, Duration::ZERO).await.unwrap();
     let head = format!(

@@ -123,7 +123,7 @@ async fn a_crash_is_reported_promptly_even_if_the_listener_closes_last() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_is_not_reported_while_its_own_stream_is_open() {
+async fn connection_refused_is_not_reported_while_the_peers_own_stream_is_open() {
     let (mut one, two) = start_pair("http://10.0.0.2:2381").await;
     one.firewall.enabled.cancel();
     assert!(!one.is_refused_within(LONG_WAIT).await);
@@ -132,7 +132,7 @@ async fn a_peer_is_not_reported_while_its_own_stream_is_open() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_is_not_reported_unless_all_its_urls_refuse() {
+async fn connection_refused_is_reported_only_if_all_peer_urls_refuse() {
     let (mut one, two) = start_pair("http://silent:2380").await;
     one.firewall.enabled.cancel();
     two.firewall.enabled.cancel();

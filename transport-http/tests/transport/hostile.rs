@@ -331,7 +331,7 @@ async fn a_bad_frame_logs_one_line_plus_the_peer_status_change() {
 }
 
 #[tokio::test]
-async fn small_posted_entries_are_charged_by_their_in_memory_size() {
+async fn small_posted_entries_count_against_the_limit_by_their_in_memory_size() {
     let mut a = Member::start_with(LOCAL, |config| config.limits.post_total_bytes = 1 << 20).await;
     // An entry takes 4 bytes on the wire and 56 in memory.
     for (entries, status) in [(16 << 10, 204), (20 << 10, 400)] {

@@ -1,4 +1,4 @@
-//! Adding, updating and removing peers and remotes, introductions by header, and stopping.
+//! Adding, updating and removing peers and remotes, discovering remotes from request headers, and stopping.
 
 use std::time::Duration;
 
@@ -141,7 +141,7 @@ async fn an_updated_peer_is_reached_at_its_new_address() {
 }
 
 /// Posts a message from `from` with the peer URLs `urls`.
-async fn introduce(member: &Member, from: u64, urls: &str) {
+async fn post_with_peer_urls(member: &Member, from: u64, urls: &str) {
     let mut raw = RawConnection::connect(member.address).await;
     let from = format!("{from:x}");
     let headers = [
@@ -168,15 +168,15 @@ async fn reaches(member: &Member, to: u64, listener: &TcpListener) -> bool {
 }
 
 #[tokio::test]
-async fn a_sender_that_introduces_itself_becomes_a_remote() {
+async fn a_sender_that_advertises_its_id_and_urls_is_added_as_a_remote() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let urls = format!("http://{}", listener.local_addr().unwrap());
     let a = Member::start_with(1, |config| config.limits.remotes = 2).await;
     a.raft.removed.lock().unwrap().push(MemberId(66));
     assert!(!reaches(&a, 5, &listener).await, "nobody knows 5");
-    introduce(&a, 5, &urls).await;
+    post_with_peer_urls(&a, 5, &urls).await;
     assert!(reaches(&a, 5, &listener).await);
-    // A stream request introduces its sender too.
+    // A stream request with an `X-PeerURLs` header also adds its sender as a remote.
     let mut raw = RawConnection::connect(a.address).await;
     raw.write(request(
         "GET",
@@ -187,14 +187,14 @@ async fn a_sender_that_introduces_itself_becomes_a_remote() {
     assert_eq!(raw.read_head().await.unwrap().status(), 404);
     assert!(reaches(&a, 6, &listener).await);
     // The limit is two here. Removed members, the local member and invalid URLs never count.
-    introduce(&a, 7, &urls).await;
+    post_with_peer_urls(&a, 7, &urls).await;
     assert!(
         !reaches(&a, 7, &listener).await,
         "too many are already connected"
     );
-    introduce(&a, 66, &urls).await;
+    post_with_peer_urls(&a, 66, &urls).await;
     assert!(!reaches(&a, 66, &listener).await, "it was removed");
-    introduce(&a, 1, &urls).await;
+    post_with_peer_urls(&a, 1, &urls).await;
     assert!(!reaches(&a, 1, &listener).await, "that is ourselves");
     // Remotes that the application adds do not count towards the limit.
     a.transport.add_remote(MemberId(8), &[urls]).unwrap();
@@ -207,11 +207,11 @@ async fn a_sender_that_introduces_itself_becomes_a_remote() {
 }
 
 #[tokio::test]
-async fn removing_a_member_drops_the_remote_it_introduced() {
+async fn removing_a_member_drops_its_discovered_remote_but_not_an_explicitly_added_one() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let urls = format!("http://{}", listener.local_addr().unwrap());
     let a = Member::start(1).await;
-    introduce(&a, 5, &urls).await;
+    post_with_peer_urls(&a, 5, &urls).await;
     a.transport
         .add_remote(MemberId(6), std::slice::from_ref(&urls))
         .unwrap();
@@ -250,7 +250,7 @@ async fn a_peer_is_preferred_to_a_remote_with_the_same_id() {
     let urls = format!("http://{}", listener.local_addr().unwrap());
     let a = Member::start(1).await;
     let mut b = Member::start(2).await;
-    introduce(&a, 2, &urls).await;
+    post_with_peer_urls(&a, 2, &urls).await;
     a.add_peer(&b);
     a.send(message(MessageType::TimeoutNow, 1, 2));
     assert_eq!(

@@ -7,7 +7,7 @@ use crate::common::{Member, append, long_timeouts};
 
 #[tokio::test]
 async fn posted_appends_keep_their_order_and_only_consecutive_ones_merge() {
-    // With a second peer, the entries are encoded beforehand.
+    // Run with one peer and with two. With two, the entries are encoded in advance so that the peers can share them.
     for peers in [2..3, 2..4] {
         let a = Member::start_with(1, |config| {
             long_timeouts(config);

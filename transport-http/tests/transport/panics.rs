@@ -60,7 +60,7 @@ async fn a_post_that_raft_panics_on_gets_a_500_response() {
 }
 
 #[tokio::test]
-async fn a_panic_in_a_report_does_not_kill_a_pipeline_worker() {
+async fn a_panic_in_report_unreachable_does_not_kill_a_pipeline_worker() {
     let a = Member::start(1).await;
     let mut b = Member::start(2).await;
     let dead_url = "http://127.0.0.1:1".to_owned();

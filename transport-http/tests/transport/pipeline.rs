@@ -466,7 +466,7 @@ async fn a_blocked_pipeline_does_not_prevent_a_stop() {
 async fn the_pipeline_delivers_between_transports_without_streams() {
     let a = Member::start(1).await;
     let mut b = Member::start(2).await;
-    // `b` does not know `a` and rejects its dials. The first message that `a` posts introduces it.
+    // `b` does not know `a` and rejects its dials. It adds `a` as a remote when `a` posts its first message.
     a.add_peer(&b);
     let context = Bytes::from_static(b"ctx");
     let sent = Message {

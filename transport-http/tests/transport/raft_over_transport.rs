@@ -17,7 +17,7 @@ use self::member::{ELECTION_TICKS, MEMBERS, Member, TICK};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn every_member_of_the_example_reads_the_put() {
+fn the_example_replicates_a_put_to_every_member() {
     let (outcome_tx, outcome) = mpsc::channel();
     // The example has a runtime of its own.
     thread::spawn(move || outcome_tx.send(example::main().map_err(|error| error.to_string())));

@@ -19,7 +19,7 @@ fn send_or_return(transport: &Transport, messages: Vec<eraftpb::Message>) -> Vec
 }
 
 #[tokio::test(start_paused = true)]
-async fn messages_follow_a_member_through_an_upgrade_and_a_rollback() {
+async fn messages_are_sent_only_while_the_peer_is_upgraded_and_returned_otherwise() {
     let net = MemoryNetwork::default();
     let mut config = TransportConfig::new(MemberId(1), CLUSTER);
     config.connector = Arc::new(net.clone());

@@ -93,7 +93,7 @@ impl Acceptor for HookedAcceptor {
 }
 
 #[tokio::test(start_paused = true)]
-async fn send_does_not_write_messages_that_others_send_concurrently() {
+async fn send_writes_only_its_own_messages_inline_not_those_of_concurrent_senders() {
     const CONCURRENT_SENDS: u64 = 20;
     let net = MemoryNetwork::default();
     let hook = Hook::default();

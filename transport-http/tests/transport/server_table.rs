@@ -102,7 +102,7 @@ async fn the_peer_port_enforces_every_handler_rule() {
         *member.raft.process_result.lock().unwrap() = case.raft_result.clone();
         case.check(&member).await;
         assert_eq!(member.messages.try_recv().ok(), case.delivered, "{label}");
-        if let Some(id) = case.introduced {
+        if let Some(id) = case.expected_remote {
             assert_reachable(&member, id, &listener, &label).await;
         }
     }

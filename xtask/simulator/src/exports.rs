@@ -136,8 +136,8 @@ fn read_snapshot_keys(path: &Path) -> Result<RangeResponse, Box<dyn Error>> {
     Ok(store.reader().range(&read_all())?)
 }
 
-/// Exports the backed-up states, the newest one first. Also returns whether the first history got its base without
-/// delay.
+/// Exports snapshots from the backup archive, starting with the latest state. Also returns whether the first base
+/// snapshot of the first history was taken within `EARLY_BASE_MS` of that history's start.
 fn export_all(written_revision: i64) -> Result<(Vec<Export>, bool), BackupError> {
     let url = format!("file://{BUCKET_MOUNT}");
     let mut archive = Archive::open(&url, &|_| None, Arc::new(TcpConnector::default()))?;

@@ -27,14 +27,14 @@ use crate::{
     system::{self, Process},
 };
 
-/// Maximum time that a thread sleeps after it logs a cue, a line that triggers a fault. The fault hits it during that
-/// sleep, or slightly later.
-const MAX_CUE_DELAY: Duration = Duration::from_micros(500);
+/// Maximum time that a thread sleeps after it logs a trigger, a line that a fault is waiting for. The fault hits it
+/// during that sleep, or slightly later.
+const MAX_TRIGGER_DELAY: Duration = Duration::from_micros(500);
 
 /// What a member with `--self-heal` logs before it bootstraps a cluster.
 pub const BOOTSTRAP_MESSAGE: &str = "healing: all initial members are empty";
 /// How long a thread sleeps after logging that line, if a fault is waiting for it.
-const BOOTSTRAP_CUE_DELAY: Duration = Duration::from_secs(1);
+const BOOTSTRAP_TRIGGER_DELAY: Duration = Duration::from_secs(1);
 
 /// The shared record that all processes of a run write to. Clones share the same state.
 #[derive(Clone, Default)]
@@ -55,7 +55,7 @@ pub struct JournalState {
     /// The members that have lost files. No other member may self-heal.
     pub corrupt_members: BTreeSet<usize>,
     /// Faults that are waiting for a log line that contains the text.
-    cues: Vec<(String, Sender<usize>)>,
+    triggers: Vec<(String, Sender<usize>)>,
 }
 
 /// A line of a member's log, or an event of the simulation.
@@ -108,9 +108,9 @@ impl Journal {
     }
 
     /// Returns a channel that receives the next member to log this text.
-    pub fn subscribe_to_cue(&self, text: &str) -> Receiver<usize> {
+    pub fn subscribe_to_trigger(&self, text: &str) -> Receiver<usize> {
         let (sender, receiver) = channel();
-        self.lock().cues.push((text.into(), sender));
+        self.lock().triggers.push((text.into(), sender));
         receiver
     }
 }
@@ -157,7 +157,7 @@ impl JournalState {
         self.lines.push(Line { at, member, text });
     }
 
-    /// Records a member's log event. Returns the faults that were waiting for it, with their cues.
+    /// Records a member's log event. Returns the faults that were waiting for it, with their triggers.
     fn record_log(
         &mut self,
         at: Duration,
@@ -195,14 +195,16 @@ impl JournalState {
             }
             return Vec::new();
         }
-        let triggered_cues = self.cues.extract_if(.., |(cue, _)| text.contains(&**cue));
-        let triggered_cues = triggered_cues.collect();
+        let fired_triggers = self
+            .triggers
+            .extract_if(.., |(trigger, _)| text.contains(&**trigger));
+        let fired_triggers = fired_triggers.collect();
         if is_outsider {
             let member = Some(member);
             let text = format!("{level} {text}");
             self.lines
                 .extend((target != "disk").then_some(Line { at, member, text }));
-            return triggered_cues;
+            return fired_triggers;
         }
         self.record_healing_step(at, member, &text);
         if self.history.settings.members_file
@@ -214,7 +216,7 @@ impl JournalState {
             }
         }
         if target == "disk" {
-            return triggered_cues;
+            return fired_triggers;
         }
         let term = text
             .rsplit_once(" at term ")
@@ -271,7 +273,7 @@ impl JournalState {
         let member = Some(member);
         let text = format!("{level} {text}");
         self.lines.push(Line { at, member, text });
-        triggered_cues
+        fired_triggers
     }
 }
 
@@ -289,13 +291,13 @@ impl<S: Subscriber> Layer<S> for Journal {
             return;
         };
         let at = system::now();
-        for (cue, fault_tx) in
+        for (trigger, fault_tx) in
             system::outside_simulation(|| self.lock().record_log(at, member, event))
         {
             fault_tx.send(member);
-            thread::sleep(match &*cue {
-                BOOTSTRAP_MESSAGE => BOOTSTRAP_CUE_DELAY,
-                _ => MAX_CUE_DELAY.mul_f64(rand::random()),
+            thread::sleep(match &*trigger {
+                BOOTSTRAP_MESSAGE => BOOTSTRAP_TRIGGER_DELAY,
+                _ => MAX_TRIGGER_DELAY.mul_f64(rand::random()),
             });
         }
     }

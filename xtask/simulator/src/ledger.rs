@@ -28,7 +28,7 @@ pub enum Request {
     },
     Read,
     ReadLocal,
-    /// A read that returns all numbers.
+    /// Reads the ledger, including the full list of appended numbers.
     List,
     AddLearner(u64, String),
     Promote(u64),

@@ -32,8 +32,8 @@ use crate::{
     replicas, system,
 };
 
-/// Maximum time to wait for a cue. After that, the fault is injected anyway.
-const CUE_TIMEOUT: Duration = Duration::from_secs(8);
+/// Maximum time to wait for a trigger. After that, the fault is injected anyway.
+const TRIGGER_TIMEOUT: Duration = Duration::from_secs(8);
 /// Delay before a rejected change is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 
@@ -85,8 +85,8 @@ impl Operator {
             return self.lose_data(client, &planned_fault, duration).await;
         }
         let _shared_guard = self.fault_lock.read().await;
-        let cue_member = self.wait_for_cue(&planned_fault).await;
-        let injected = self.choose_targets(&planned_fault, cue_member);
+        let triggering_member = self.wait_for_trigger(&planned_fault).await;
+        let injected = self.choose_targets(&planned_fault, triggering_member);
         if fault == Fault::MoveLeader {
             let transfer = self.move_leader(client, injected.members[0]);
             self.record_fault(&injected, transfer).await;
@@ -95,11 +95,11 @@ impl Operator {
         } else if fault.changes_members() {
             self.change_members(client, &injected, duration).await;
         } else {
-            let cue = cue_member.and(planned_fault.cue);
-            let cue = cue.map(|(text, ms)| format!(", {ms} ms after {text:?}"));
+            let trigger = triggering_member.and(planned_fault.cue);
+            let trigger = trigger.map(|(text, ms)| format!(", {ms} ms after {text:?}"));
             self.log_fault(
                 &injected,
-                &format!(" for {duration:?}{}", cue.unwrap_or_default()),
+                &format!(" for {duration:?}{}", trigger.unwrap_or_default()),
             );
             self.record_fault(&injected, cluster.inject_fault(&injected, sleep(duration)))
                 .await;
@@ -107,10 +107,14 @@ impl Operator {
     }
 
     /// Chooses the members that a fault affects.
-    fn choose_targets(&self, planned_fault: &Strike, cue_member: Option<usize>) -> InjectedFault {
+    fn choose_targets(
+        &self,
+        planned_fault: &Strike,
+        triggering_member: Option<usize>,
+    ) -> InjectedFault {
         let cluster = &self.cluster;
         let mut members = cluster.machine_ids();
-        let origin = cue_member.unwrap_or_else(|| cluster.leader());
+        let origin = triggering_member.unwrap_or_else(|| cluster.leader());
         let origin = members.iter().position(|machine| *machine == origin);
         let first = (origin.unwrap_or_default() + planned_fault.first) % members.len();
         members.rotate_left(first);
@@ -217,13 +221,13 @@ impl Operator {
         self.record_fault(injected, change).await;
     }
 
-    /// Waits for a fault's cue and for the delay after it. Returns the member that logged the cue.
-    async fn wait_for_cue(&self, planned_fault: &Strike) -> Option<usize> {
+    /// Waits for a fault's trigger and for the delay after it. Returns the member that logged the trigger.
+    async fn wait_for_trigger(&self, planned_fault: &Strike) -> Option<usize> {
         let (text, ms) = planned_fault.cue.as_ref()?;
         let delay = Duration::from_millis(*ms);
         let member = timeout(
-            CUE_TIMEOUT,
-            self.cluster.journal.subscribe_to_cue(text).receive(),
+            TRIGGER_TIMEOUT,
+            self.cluster.journal.subscribe_to_trigger(text).receive(),
         )
         .await
         .ok()?;

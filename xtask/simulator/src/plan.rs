@@ -94,7 +94,7 @@ pub struct Strike {
     /// The fault waits until a member logs a line that contains this text, and then for this many milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cue: Option<(String, u64)>,
-    /// The first targeted member, counted from the one that logged the cue, or otherwise from the leader.
+    /// The first targeted member, counted from the one that logged the trigger, or otherwise from the leader.
     pub first: usize,
     /// Number of targeted members.
     pub members: usize,

@@ -124,8 +124,9 @@ pub fn find_all(seeds: Range<u64>) -> Result<()> {
         };
         let mut ordered_seeds: Vec<u64> = seeds.clone().collect();
         let mut seeds_tried = 0;
-        ordered_seeds
-            .sort_by_cached_key(|seed| !likely_themes(name).contains(&Plan::theme_name(*seed)));
+        ordered_seeds.sort_by_cached_key(|seed| {
+            !likely_scenarios(name).contains(&Plan::scenario_name(*seed))
+        });
         let first_failure = run_all(
             ordered_seeds.into_iter().map(plan_for_seed),
             run,
@@ -153,8 +154,8 @@ pub fn find_all(seeds: Range<u64>) -> Result<()> {
     }
 }
 
-/// Returns the themes whose seeds are tried first for a bug. Some themes occur only once in 200 seeds.
-fn likely_themes(bug: &str) -> &'static [&'static str] {
+/// Returns the scenarios whose seeds are tried first for a bug. Some scenarios occur only once in 200 seeds.
+fn likely_scenarios(bug: &str) -> &'static [&'static str] {
     match bug {
         "behind-keeps-watchers" | "quiet-leader-stays" => &["one_unwell"],
         "blocked-leader-is-ready" => &["no_majority_of_disks"],

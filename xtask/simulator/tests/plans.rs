@@ -28,7 +28,7 @@ fn no_saved_plan_fails() {
 
 /// These rules rely on log lines to detect when they apply. If such a line changed, they would pass on every run.
 #[test]
-fn service_checks_apply_while_a_disk_hangs() {
+fn availability_checks_are_active_while_a_disk_hangs() {
     let mut simulator = Command::new(env!("CARGO_BIN_EXE_simulator"));
     simulator.args(["--plan", "plans/quiet-leader-hangs.plan"]);
     let stdout = String::from_utf8(simulator.output().unwrap().stdout).unwrap();

@@ -31,7 +31,8 @@ pub fn collect_facts(crates: &Crates, old: &Crates) -> Facts {
             key.0.len(),
         )
     });
-    // A type without a public path may gain one. It then retains its old name.
+    // A type that had no public path in `old` may have one now. The new path is skipped, so that the type is still
+    // identified by its old name.
     let unnameable = old.unnameable_types();
     let mut collector = FactCollector {
         crates,

@@ -117,7 +117,7 @@ fn changed_types_are_detected() {
 }
 
 #[test]
-fn only_traits_that_callers_can_name_count() {
+fn losing_a_trait_impl_is_breaking_only_if_users_can_name_the_trait() {
     let changes = [("Line(u8)", "Line(std::cell::Cell<u8>)")];
     let expected = [
         "top::Line implements core::marker::Sync",
@@ -195,7 +195,7 @@ fn hidden_items_are_checked_only_against_the_first_release() {
 }
 
 #[test]
-fn an_internal_crate_counts_only_where_it_is_re_exported() {
+fn only_re_exported_items_of_an_internal_crate_are_public_api() {
     let rustdoc_with_internal_low = |low: &str, top: &str| {
         let mut crates = rustdoc_json("internal", low, top);
         for json in &mut crates {

@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shim_counts_where_it_is_used_and_not_where_it_is_exported() {
+    fn using_a_compat_item_is_an_import_edge_but_re_exporting_it_is_not() {
         let modules = Modules::read("x/src/lib.rs", &|path| match path {
             "x/src/lib.rs" => Some("mod a;\nmod b;\nmod compat;".into()),
             "x/src/a.rs" => Some("pub use crate::compat::old;".into()),

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn only_test_binaries_run_and_in_their_package_directory() {
+    fn only_test_artifacts_are_run_and_each_runs_in_its_package_directory() {
         let job = TestBinary::new(&artifact(true, "model".as_ref()))
             .unwrap()
             .job("a::b");

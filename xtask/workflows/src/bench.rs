@@ -2,20 +2,20 @@
 //!
 //! Each [`Benchmark`] has its own module; `requests` implements both the default benchmark and `tls`.
 //!
-//! The two servers run alternately, so that other load on the machine affects both. The figures are medians over the
-//! rounds, and ratios of those medians. The `report` module checks each ratio.
+//! The two servers run alternately, so that other load on the machine affects both. The measurements are medians over
+//! the rounds, and ratios of those medians. The `report` module checks each ratio.
 
 mod all;
 mod backup;
 mod chart;
 mod clients;
 mod du;
-mod figure;
 mod generator;
 mod kubernetes;
 mod large;
 mod lease;
 mod links;
+mod measurement;
 mod nodes;
 mod page;
 mod pods;

@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn the_gap_is_the_longest_pause_around_the_kill() {
+    fn the_write_gap_is_the_longest_pause_between_acknowledgements_around_a_kill() {
         let start = Instant::now();
         let at_ms = |ms| start + Duration::from_millis(ms);
         let acknowledged = [

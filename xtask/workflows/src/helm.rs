@@ -21,7 +21,7 @@ use anyhow::{Context, Result, ensure};
 use tokio::runtime::Handle;
 use xtask::{
     cli::{self, HelmStep},
-    conclusion::{Conclusion, conclude},
+    outcome::{Outcome, summarize},
 };
 
 use self::{
@@ -50,25 +50,25 @@ pub fn helm(options: cli::Helm) -> Result<()> {
         image: Image::parse(image)?,
     };
     let namespace = Namespace::create(kubeconfig)?;
-    let mut conclusions = Vec::new();
+    let mut outcomes = Vec::new();
     for stage in STAGES {
         let mut steps = stage.to_vec();
         steps.retain(|step| options.steps.is_empty() || options.steps.contains(step));
-        conclusions.extend(run_concurrently(&steps, &namespace, &artifacts));
+        outcomes.extend(run_concurrently(&steps, &namespace, &artifacts));
     }
-    let outcome = conclude(&conclusions, "steps");
-    if outcome.is_err() && options.keep {
+    let result = summarize(&outcomes, "steps");
+    if result.is_err() && options.keep {
         println!("Kept the namespace {}.", namespace.name);
-        return outcome;
+        return result;
     }
-    outcome.and(namespace.delete())
+    result.and(namespace.delete())
 }
 
 fn run_concurrently(
     steps: &[HelmStep],
     namespace: &Namespace,
     artifacts: &Artifacts,
-) -> Vec<Conclusion> {
+) -> Vec<Outcome> {
     let runtime = &Handle::current();
     thread::scope(|scope| {
         let mut threads = Vec::new();
@@ -80,29 +80,29 @@ fn run_concurrently(
         }
         let joined = threads.into_iter().map(|thread| thread.join());
         joined
-            .map(|conclusion| conclusion.unwrap_or(Conclusion::Failed))
+            .map(|outcome| outcome.unwrap_or(Outcome::Failed))
             .collect()
     })
 }
 
-fn run_step(step: HelmStep, namespace: &Namespace, artifacts: &Artifacts) -> Conclusion {
-    let (name, outcome) = match step {
+fn run_step(step: HelmStep, namespace: &Namespace, artifacts: &Artifacts) -> Outcome {
+    let (name, result) = match step {
         HelmStep::Install => ("install", scenarios::install(namespace, artifacts)),
         HelmStep::Upgrade => ("upgrade", scenarios::upgrade(namespace, artifacts)),
         HelmStep::Scale => ("scale", scenarios::scale(namespace, artifacts)),
         HelmStep::Recover => ("recover", scenarios::recover(namespace, artifacts)),
         HelmStep::Restore => ("restore", scenarios::restore(namespace, artifacts)),
     };
-    let Err(error) = outcome else {
+    let Err(error) = result else {
         namespace.report(name, "passed");
-        return Conclusion::Passed;
+        return Outcome::Passed;
     };
     println!("{}", pods::diagnostics(namespace, name));
     let advice = format!(
         "The pods' state and logs are above. To inspect the pods, rerun with `{name} --keep`."
     );
     namespace.report(name, format!("FAILED: {error:#}\n{advice}"));
-    Conclusion::Failed
+    Outcome::Failed
 }
 
 fn require_tool(tool: &str, package: &str) -> Result<()> {

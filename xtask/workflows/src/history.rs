@@ -75,24 +75,24 @@ pub struct VerifySummary {
 
 /// The client that wrote each revision.
 #[derive(Default)]
-struct RevisionAuthors(BTreeMap<i64, String>);
+struct RevisionWriters(BTreeMap<i64, String>);
 
-impl RevisionAuthors {
-    /// Records that `author` wrote `revision`. Fails if the revision already has an author.
-    fn record(&mut self, revision: i64, author: &str) -> Result<()> {
-        match self.0.insert(revision, author.into()) {
+impl RevisionWriters {
+    /// Records that `writer` wrote `revision`. Fails if the revision already has a writer.
+    fn record(&mut self, revision: i64, writer: &str) -> Result<()> {
+        match self.0.insert(revision, writer.into()) {
             None => Ok(()),
-            Some(other) => bail!("both {other} and {author} made revision {revision}"),
+            Some(other) => bail!("both {other} and {writer} made revision {revision}"),
         }
     }
 
-    /// Checks that every revision from 2 to `last` has an author. Revision 1 is the empty store.
+    /// Checks that every revision from 2 to `last` has a writer. Revision 1 is the empty store.
     fn check_contiguous(&self, last: i64) -> Result<()> {
         let gap = (2..=last).find(|revision| !self.0.contains_key(revision));
         match (gap, self.0.range(last + 1..).next()) {
             (Some(gap), _) => bail!("no client made revision {gap} of {last}"),
-            (None, Some((revision, author))) => {
-                bail!("{author} made revision {revision}, beyond {last}")
+            (None, Some((revision, writer))) => {
+                bail!("{writer} made revision {revision}, beyond {last}")
             }
             (None, None) => Ok(()),
         }
@@ -188,7 +188,7 @@ pub fn verify(
             .map(|(revision, _)| *revision),
     };
     let mut summary = VerifySummary::default();
-    let mut authors = RevisionAuthors::default();
+    let mut writers = RevisionWriters::default();
     for attempt in attempts {
         let effects: BTreeSet<Option<i64>> = attempt.changes.iter().map(effect_revision).collect();
         match (effects.first(), attempt.acknowledged_revision) {
@@ -196,7 +196,7 @@ pub fn verify(
                 if effects.len() == 1
                     && acknowledged.is_none_or(|acknowledged| acknowledged == *revision) =>
             {
-                authors.record(*revision, &format!("{:?}", attempt.changes[0]))?;
+                writers.record(*revision, &format!("{:?}", attempt.changes[0]))?;
                 summary.acknowledged += usize::from(acknowledged.is_some());
                 summary.took_effect += usize::from(acknowledged.is_none());
             }
@@ -208,19 +208,19 @@ pub fn verify(
         let history = key_history(repeated_key.key.as_bytes());
         check_repeated_key(repeated_key, history)?;
         for revision in history.keys() {
-            authors.record(*revision, &repeated_key.key)?;
+            writers.record(*revision, &repeated_key.key)?;
         }
         summary.repeated += history.len();
     }
     for other_revision in others {
-        authors.record(*other_revision, "another client")?;
+        writers.record(*other_revision, "another client")?;
     }
-    authors.check_contiguous(events.last().map_or(1, revision))?;
+    writers.check_contiguous(events.last().map_or(1, revision))?;
     Ok(summary)
 }
 
-/// Checks a repeated key: every revision has its value, there are no more revisions than attempts, and no acknowledged
-/// one is missing.
+/// Checks the history of a key that was put repeatedly with the same value: every revision must hold that value, there
+/// must be no more revisions than put attempts, and every acknowledged revision must be present.
 fn check_repeated_key(
     repeated_key: &RepeatedKey,
     history: &BTreeMap<i64, Option<&[u8]>>,
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn attempts_must_match_the_history_and_their_acknowledged_revisions() {
+    fn attempted_writes_must_match_the_history_and_their_acknowledged_revisions() {
         let events = [
             event(2, "a", Some("1")),
             event(3, "a", None),
@@ -328,33 +328,33 @@ mod tests {
     }
 
     #[test]
-    fn two_authors_for_one_revision_are_rejected() {
-        let mut authors = RevisionAuthors::default();
-        authors.record(2, "a").unwrap();
-        authors.record(3, "b").unwrap();
-        let error = format!("{:#}", authors.record(3, "c").unwrap_err());
+    fn two_writes_that_claim_the_same_revision_are_rejected() {
+        let mut writers = RevisionWriters::default();
+        writers.record(2, "a").unwrap();
+        writers.record(3, "b").unwrap();
+        let error = format!("{:#}", writers.record(3, "c").unwrap_err());
         assert_eq!(error, "both b and c made revision 3");
     }
 
     #[test]
     fn missing_revisions_and_revisions_past_the_last_are_rejected() {
-        let mut authors = RevisionAuthors::default();
-        authors.record(2, "a").unwrap();
-        authors.record(4, "b").unwrap();
+        let mut writers = RevisionWriters::default();
+        writers.record(2, "a").unwrap();
+        writers.record(4, "b").unwrap();
         assert_eq!(
-            authors.check_contiguous(2).unwrap_err().to_string(),
+            writers.check_contiguous(2).unwrap_err().to_string(),
             "b made revision 4, beyond 2"
         );
         assert_eq!(
-            authors.check_contiguous(4).unwrap_err().to_string(),
+            writers.check_contiguous(4).unwrap_err().to_string(),
             "no client made revision 3 of 4"
         );
-        authors.record(3, "c").unwrap();
-        authors.check_contiguous(4).unwrap();
+        writers.record(3, "c").unwrap();
+        writers.check_contiguous(4).unwrap();
     }
 
     #[test]
-    fn a_repeated_key_has_its_value_at_every_revision() {
+    fn the_history_of_a_repeatedly_put_key_must_match_its_puts() {
         let mut repeated_key = RepeatedKey::new("k".into(), "v".into());
         repeated_key.attempts = 2;
         repeated_key.acknowledged_revisions = vec![7];

@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_load_without_a_server_stops_on_finish() {
+    async fn the_load_generator_stops_cleanly_when_no_server_is_listening() {
         // A free port, so no server listens there.
         let port = crate::cluster::free_ports(1).unwrap()[0];
         let endpoint = format!("http://127.0.0.1:{port}");

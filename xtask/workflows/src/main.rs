@@ -1,7 +1,7 @@
 //! The `cargo xtask` workflows that need gRPC clients, TLS or the workspace's crates.
 //!
 //! `cargo xtask` builds and runs this binary for the subcommands in [`Workflow`]. Each subcommand is a module. The exit
-//! status is that of a [`xtask::conclusion::Conclusion`].
+//! status is that of a [`xtask::outcome::Outcome`].
 
 #![allow(unreachable_pub, reason = "a program exports nothing")]
 

@@ -148,7 +148,7 @@ mod tests {
     use crate::cluster::free_ports;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_cut_holds_bytes_by_dialer_and_by_port_until_it_is_healed() {
+    async fn a_partition_blocks_traffic_by_source_process_or_target_port_until_healed() {
         for (allows_port, allows_dialer) in [(true, true), (true, false), (false, true)] {
             let member = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let target_port = member.local_addr().unwrap().port();

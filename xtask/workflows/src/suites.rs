@@ -98,5 +98,5 @@ pub fn suites(options: cli::Suites) -> Result<()> {
         let binary = tests.build(suite)?;
         results.push((suite, runner::run(&binary, suite, &filter, sample)?));
     }
-    runner::conclude(&results, &tests.dir)
+    runner::summarize(&results, &tests.dir)
 }

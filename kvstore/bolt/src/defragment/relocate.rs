@@ -30,7 +30,7 @@ pub(super) enum OnBlocked {
 /// The pages that a transaction moves.
 #[derive(Default)]
 struct Moves {
-    /// The new page number of each leaf. Branches map to `None`, because they are copied after their children.
+    /// The new page ID of each leaf. Branches map to `None`, because they are copied after their children.
     targets: HashMap<u64, Option<u64>>,
     /// The first key of each moved page, used to find the page from the root.
     keys: Vec<Bytes>,
@@ -49,17 +49,17 @@ pub(super) fn relocate(
     let mut pages_read = 0;
     while pages_read < STEP_PAGES && moves.targets.len() < MOVES_MAX {
         pages.start = txn.freelist().next_start(pages.start).unwrap_or(pages.end);
-        let number = pages.start;
+        let page_id = pages.start;
         // Stop at a copy made by this transaction, because no branch points to it yet.
-        if pages.is_empty() || moves.targets.values().any(|new| *new == Some(number)) {
+        if pages.is_empty() || moves.targets.values().any(|new| *new == Some(page_id)) {
             break;
         }
-        let page = txn.read(number)?;
+        let page = txn.read(page_id)?;
         let length = page.pages(txn.page_size());
         let destination = txn.freelist().find_free_run(length);
-        let is_bucket_list_page = txn.is_bucket_list_page(number);
+        let is_bucket_list_page = txn.is_bucket_list_page(page_id);
         let should_move = match on_blocked {
-            _ if destination < number => true,
+            _ if destination < page_id => true,
             OnBlocked::Skip => false,
             OnBlocked::Evacuate(max_pages)
                 if pages_read == 0
@@ -69,13 +69,13 @@ pub(super) fn relocate(
             }
             OnBlocked::Evacuate(_) | OnBlocked::Stop => break,
         };
-        pages.start = number + length;
+        pages.start = page_id + length;
         pages_read = pages_read + length;
         if should_move && is_bucket_list_page {
             moves_bucket_list = true;
         } else if should_move {
             let target = page.is_leaf.then(|| txn.copy(&page, &[])).transpose()?;
-            moves.targets.insert(number, target);
+            moves.targets.insert(page_id, target);
             let first_key = (page.len() > 0).then(|| Bytes::copy_from_slice(page.key(0)));
             moves.keys.extend(first_key);
         }
@@ -99,21 +99,21 @@ pub(super) fn relocate(
     commit_buckets(txn, buckets).map(Some)
 }
 
-/// Updates the child pointers in the subtree at page `number` by copying every branch that leads to a moved page.
+/// Updates the child pointers in the subtree at page `page_id` by copying every branch that leads to a moved page.
 /// Removes the moved pages that it finds from `targets`, and returns the subtree's new root page. `keys` may include
 /// keys from other buckets.
 fn relink(
     txn: &mut Transaction<'_>,
-    number: u64,
+    page_id: u64,
     mut keys: &[Bytes],
     targets: &mut HashMap<u64, Option<u64>>,
 ) -> Result<u64, BoltError> {
-    let is_moved = match targets.remove(&number) {
-        Some(Some(new_number)) => return Ok(new_number),
-        None if targets.is_empty() => return Ok(number),
+    let is_moved = match targets.remove(&page_id) {
+        Some(Some(new_page_id)) => return Ok(new_page_id),
+        None if targets.is_empty() => return Ok(page_id),
         target => target.is_some(),
     };
-    let page = txn.read(number)?;
+    let page = txn.read(page_id)?;
     let mut children = Vec::new();
     while let Some(first_key) = keys.first().filter(|_| !page.is_leaf) {
         let index = page.child_index(first_key);
@@ -127,6 +127,6 @@ fn relink(
     }
     match is_moved || !children.is_empty() {
         true => txn.copy(&page, &children),
-        false => Ok(number),
+        false => Ok(page_id),
     }
 }

@@ -54,10 +54,10 @@ pub(super) fn assess(page: &Page, page_size: usize) -> Trust {
 }
 
 fn starts_with_header(page: &[u8]) -> bool {
-    let number = u64_at(page, 0);
+    let page_id = u64_at(page, 0);
     let flags = u16_at(page, 8);
     let overflow = u32_at(page, 12);
-    number.is_some_and(|number| number >> 32 == 0)
+    page_id.is_some_and(|page_id| page_id >> 32 == 0)
         && flags.is_some_and(|flags| {
             [
                 BRANCH_PAGE_FLAG,

@@ -27,7 +27,7 @@ fn a_truncated_file_is_rejected() {
 
 /// Pages that form cycles, are used twice or do not exist.
 #[test]
-fn bad_page_graphs_are_rejected() {
+fn invalid_child_pointers_and_page_headers_are_rejected() {
     let buckets = vec![(b"key".to_vec(), numbered_rows(2000, |_| 100))];
     let good = write_all(&buckets);
     let branch = good

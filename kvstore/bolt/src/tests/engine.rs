@@ -1,4 +1,4 @@
-//! Free space is reused, views and images stay consistent, and files written by etcd accept further commits.
+//! Free space is reused, views and snapshots stay consistent, and files written by etcd accept further commits.
 
 use std::{collections::BTreeMap, io::ErrorKind};
 
@@ -141,22 +141,22 @@ fn defragmentation_reclaims_pages_freed_by_the_last_commit() {
 }
 
 #[test]
-fn an_image_is_unaffected_by_later_commits() {
+fn a_db_snapshot_is_unaffected_by_later_commits() {
     let (disk, database) = open_simulated(Vec::new());
     put(&database, (0..3000).map(|key| (key, 300)));
     let view = database.view();
     let expected = rows(&view);
-    let mut image = vec![0; view.image_len() as usize];
-    let (first, second) = image.split_at_mut(5000);
+    let mut snapshot = vec![0; view.image_len() as usize];
+    let (first, second) = snapshot.split_at_mut(5000);
     view.read_image(0, first).unwrap();
     delete(&database, 0..2900);
     let mut progress = Defragmentation::default();
     while !database.defragment(&mut progress).unwrap() {}
     put(&database, (9000..9900).map(|key| (key, 1000)));
     view.read_image(5000, second).unwrap();
-    assert_eq!(rows_after_reopen(&image), expected);
-    // The image can be opened and changed, although it ends with its last page.
-    let (_, copy) = open_simulated(image);
+    assert_eq!(rows_after_reopen(&snapshot), expected);
+    // The snapshot can be opened and changed, although it ends with its last page.
+    let (_, copy) = open_simulated(snapshot);
     put(&copy, [(5000, 10)]);
     assert_eq!(rows(&copy.view()).len(), expected.len() + 1);
     drop(disk);

@@ -8,7 +8,7 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 use super::{
     BULK_REWRITTEN_DB, ETCD_3_4_DB, ETCD_3_6_SNAPSHOT, Rows,
     engine::{delete, put, rows},
-    read_all, read_image,
+    read_all, read_snapshot,
 };
 use crate::{
     BoltError, Database, UncheckedDatabase,
@@ -114,7 +114,7 @@ fn every_row_of_the_chosen_bucket_is_visited_in_order() {
 }
 
 #[test]
-fn an_aged_file_is_prefetched_and_read_once() {
+fn opening_a_fragmented_file_prefetches_it_and_reads_it_once() {
     for (lengths, count) in [(1200..1201, 12_000), (0..30_000, 1000)] {
         let database = empty_database();
         let mut random = SmallRng::seed_from_u64(1);
@@ -133,7 +133,7 @@ fn an_aged_file_is_prefetched_and_read_once() {
                 live_keys.extract_if(.., |_| random.random_bool(0.04)),
             );
         }
-        let (visited, stats) = open_cold(&read_image(&database.view()), b"key", None).unwrap();
+        let (visited, stats) = open_cold(&read_snapshot(&database.view()), b"key", None).unwrap();
         assert!(visited == rows(&database.view()));
         let bytes_read = stats.bytes;
         let size = database.size();
@@ -148,7 +148,7 @@ fn most_of_a_sparse_file_is_not_read() {
     let database = empty_database();
     put(&database, (0..8000).map(|key| (key, 4000)));
     delete(&database, (0..8000).filter(|key| key % 40 != 0));
-    let (visited, stats) = open_cold(&read_image(&database.view()), b"key", None).unwrap();
+    let (visited, stats) = open_cold(&read_snapshot(&database.view()), b"key", None).unwrap();
     assert_eq!(visited.len(), 200);
     assert!(stats.bytes < database.size() / 3, "{}", stats.bytes);
 }
@@ -158,10 +158,10 @@ fn a_bad_sector_only_matters_in_a_page_that_is_in_use() {
     let database = empty_database();
     put(&database, (1..40).map(|key| (key, 4000)));
     delete(&database, 10..20);
-    let image = read_image(&database.view());
-    for (content, page) in image.chunks(PAGE_SIZE as usize).zip(0..).skip(2) {
+    let snapshot = read_snapshot(&database.view());
+    for (content, page) in snapshot.chunks(PAGE_SIZE as usize).zip(0..).skip(2) {
         let is_free = content.iter().all(|byte| *byte == 0);
-        match open_cold(&image, b"key", Some(page)) {
+        match open_cold(&snapshot, b"key", Some(page)) {
             Ok((visited, _)) => assert!(is_free && visited.len() == 29, "page {page}"),
             Err(error) => assert!(!is_free && matches!(error, BoltError::Io(_)), "page {page}"),
         }
@@ -173,6 +173,6 @@ fn opening_leaves_the_cache_empty() {
     let database = empty_database();
     put(&database, (0..1000).map(|key| (key, 4000)));
     let reopened =
-        Database::with_disk(MemoryDisk::new(read_image(&database.view())), 64 << 20).unwrap();
+        Database::with_disk(MemoryDisk::new(read_snapshot(&database.view())), 64 << 20).unwrap();
     assert!((0..reopened.size() / PAGE_SIZE).all(|page| reopened.file.cache.get(page).is_none()));
 }

@@ -11,7 +11,7 @@ use std::{
 
 use super::{
     engine::{delete, put, rows},
-    read_image, without_checksums,
+    read_snapshot, without_checksums,
 };
 use crate::{
     BoltError, Database, Defragmentation, FileView,
@@ -204,7 +204,7 @@ fn bbolt_style_file(all_rows: &[(u32, usize)], leaf_rows: usize) -> Vec<u8> {
         commit_buckets(txn, buckets).map(Some)
     });
     result.unwrap();
-    without_checksums(read_image(&database.view()))
+    without_checksums(read_snapshot(&database.view()))
 }
 
 fn alternating(lengths: [usize; 2], pairs: u32) -> Vec<(u32, usize)> {
@@ -220,7 +220,7 @@ fn small_rows_are_read_without_their_large_neighbours() {
             all_rows
                 .chunks(6)
                 .for_each(|rows| put(&database, rows.to_vec()));
-            let reopened = CountingDisk::open(read_image(&database.view()));
+            let reopened = CountingDisk::open(read_snapshot(&database.view()));
             let files = [
                 ("written", (disk, database)),
                 ("reopened", reopened),
@@ -259,7 +259,7 @@ fn reading_a_small_row_in_a_long_leaf_reads_only_its_value() {
 }
 
 #[test]
-fn a_list_takes_no_more_reads_than_a_scan_of_the_same_rows() {
+fn a_multi_key_lookup_takes_no_more_disk_reads_than_a_scan_of_the_same_rows() {
     let uniform = |length, pairs| alternating([length; 2], pairs);
     let mixed = alternating([SMALL_VALUE_BYTES, 150_000], 8);
     for all_rows in [
@@ -318,7 +318,7 @@ fn a_corrupt_value_in_a_long_leaf_is_never_returned() {
         put(&database, all_rows);
         let view = &database.view();
         let value = expected_value((row.0, SMALL_VALUE_BYTES));
-        let offset = read_image(view)
+        let offset = read_snapshot(view)
             .windows(SMALL_VALUE_BYTES)
             .position(|window| window == value);
         disk.write(offset.unwrap() as u64 + 50, &[0xff]).unwrap();
@@ -329,9 +329,9 @@ fn a_corrupt_value_in_a_long_leaf_is_never_returned() {
 }
 
 #[test]
-fn a_cached_outline_is_evicted_when_its_leaf_is_freed() {
+fn cached_value_offsets_are_evicted_when_their_leaf_is_freed() {
     let (_, database) = CountingDisk::open(Vec::new());
-    // Leaves with and without an outline alternately occupy the same pages.
+    // Leaves with and without a leaf index alternately occupy the same pages.
     for round in 0..40 {
         let first_len = if round % 3 == 0 {
             20_000

@@ -6,7 +6,7 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 use super::{
     engine::{delete, put, rows},
     mixes::SizeMix,
-    open, read_image,
+    open, read_snapshot,
     reads::{CountingDisk, assert_reads_are_proportional},
 };
 use crate::{Database, Defragmentation, ELEMENT_SIZE, PAGE_HEADER_SIZE, disk::MemoryDisk};
@@ -59,7 +59,7 @@ fn defragment(database: &Database, mut progress: Defragmentation, case: &str) ->
         "{case}: {size} to {}",
         database.size()
     );
-    let reopened = open(&read_image(&database.view())).unwrap();
+    let reopened = open(&read_snapshot(&database.view())).unwrap();
     assert!(rows(&reopened) == expected, "{case}: rows have changed");
     peak
 }
@@ -117,7 +117,7 @@ fn any_size_mix_is_stored_and_defragmented_as_compactly_as_in_bbolt() {
 }
 
 #[test]
-fn free_runs_too_short_for_the_last_rows_are_merged_within_the_limit() {
+fn defragmentation_merges_small_free_ranges_for_large_rows_within_its_size_limit() {
     let database = empty_database();
     put(&database, (0..600).map(|key| (key, 20_000)));
     put(&database, (600..680).map(|key| (key, 100_000)));
@@ -205,7 +205,7 @@ fn a_single_row_leaf_is_not_merged_with_a_huge_sibling() {
             database.size() <= size + 3 * PAGE_SIZE as u64,
             "{lengths:?}"
         );
-        assert!(rows(&open(&read_image(&database.view())).unwrap()) == expected);
+        assert!(rows(&open(&read_snapshot(&database.view())).unwrap()) == expected);
     }
 }
 

@@ -144,7 +144,7 @@ fn defragmentation_stays_below_its_limit_while_a_view_is_open() {
 }
 
 #[test]
-fn a_file_beyond_its_limit_is_packed_although_no_page_is_free() {
+fn defragmentation_shrinks_an_oversized_file_with_half_empty_leaves() {
     let (_, database) = open_simulated(Vec::new());
     // The rows become shorter one by one, which leaves their leaves half empty.
     put(&database, (0..2000).map(|key| (key, 500)));

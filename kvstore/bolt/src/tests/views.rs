@@ -8,7 +8,7 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 use super::{
     Rows,
     engine::{delete, put, rows},
-    open, read_image,
+    open, read_snapshot,
 };
 use crate::{Database, Defragmentation, FileView, disk::MemoryDisk};
 
@@ -22,7 +22,7 @@ fn random_row(random: &mut SmallRng, key: u32) -> (u32, usize) {
     (key, VALUE_BYTES[random.random_range(0..VALUE_BYTES.len())])
 }
 
-/// Reads a view in every way: a full scan, a partial scan, lookups, and sometimes its image.
+/// Reads a view in every way: a full scan, a partial scan, lookups, and sometimes its snapshot.
 fn assert_reads(view: &FileView, expected: &Rows, random: &mut SmallRng) {
     assert!(rows(view) == *expected);
 
@@ -51,7 +51,7 @@ fn assert_reads(view: &FileView, expected: &Rows, random: &mut SmallRng) {
     assert_eq!(matched, lookup_rows.len());
 
     if random.random_ratio(1, 8) {
-        assert!(rows(&open(&read_image(view)).unwrap()) == *expected);
+        assert!(rows(&open(&read_snapshot(view)).unwrap()) == *expected);
     }
 }
 

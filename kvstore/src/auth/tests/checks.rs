@@ -207,7 +207,7 @@ fn access_depends_on_user_auth_revision_and_root_role() {
 }
 
 #[test]
-fn permissions_reflect_every_change_but_an_earlier_clone_does_not() {
+fn permission_changes_apply_immediately_but_not_to_an_earlier_auth_store_clone() {
     let mut fixture = Fixture::with_auth_enabled();
     let before = fixture.auth.clone();
     let can_read = |auth: &AuthStore| {

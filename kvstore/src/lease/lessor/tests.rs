@@ -144,7 +144,7 @@ fn promote_early_extends_leases_by_two_election_timeouts_despite_renewals() {
 }
 
 #[test]
-fn a_renewal_after_an_early_election_discards_the_spreading_delay() {
+fn a_renewal_after_promote_early_drops_the_delay_added_to_spread_out_expiries() {
     const LEASES: i64 = 15_000;
     let mut leader = TestLessor::new(false);
     let times = LeaseTimes {
@@ -174,7 +174,7 @@ fn a_renewal_after_an_early_election_discards_the_spreading_delay() {
 }
 
 #[test]
-fn a_lease_granted_after_an_early_election_is_not_extended() {
+fn a_lease_granted_after_promote_early_is_not_extended() {
     let mut leader = TestLessor::new(false);
     leader.lessor.promote_early(leader.now, 2, []);
     leader.grant(1, 5);

@@ -11,7 +11,7 @@ use std::{
 
 use proptest::prelude::*;
 
-use super::{SHELF_BLOCKS_MAX, Tree};
+use super::{INNER_NODE_BLOCKS_MAX, Tree};
 use crate::{
     lease::Leases,
     mvcc::{
@@ -92,7 +92,7 @@ impl Model {
         keys
     }
 
-    /// Marks the rows that a compaction at `at_rev` removes and returns the new ones.
+    /// Marks the rows that a compaction at `at_rev` removes, and returns those that no earlier compaction had removed.
     fn compact(&mut self, at_rev: i64) -> BTreeSet<RowKey> {
         let mut removed = BTreeSet::new();
         for rows in self.keys.values() {
@@ -294,12 +294,12 @@ fn assert_matches_model(index: &Index, model: &Model, interval: KeyInterval<'_>,
 
 #[test]
 fn deleted_and_compacted_keys_leave_no_blocks_behind() {
-    let count = (2 * SHELF_BLOCKS_MAX * BLOCK_KEYS_MAX) as u32;
+    let count = (2 * INNER_NODE_BLOCKS_MAX * BLOCK_KEYS_MAX) as u32;
     let mut tree = Tree::default();
     for key in 0..count {
         tree.put(&key.to_be_bytes(), Revision::new(2, key), placeholder_shape);
     }
-    assert!(tree.shelves.len() > 1);
+    assert!(tree.inner_nodes.len() > 1);
     let mut deleted = Vec::new();
     let mut resume_key = Some(Box::default());
     while let Some(key) = resume_key {
@@ -314,10 +314,10 @@ fn deleted_and_compacted_keys_leave_no_blocks_behind() {
     }
     assert_eq!(dropped_rows.len(), 2 * count as usize);
     let blocks = tree
-        .shelves
+        .inner_nodes
         .children()
         .iter()
-        .map(|shelf| shelf.blocks.len());
+        .map(|inner_node| inner_node.blocks.len());
     assert_eq!(blocks.collect::<Vec<_>>(), [1]);
 }
 

@@ -129,7 +129,7 @@ fn request(rng: &mut SmallRng, revision: i64, has_alarms_and_auth: bool) -> Requ
 }
 
 #[test]
-fn a_correct_state_has_no_mismatch_after_a_write() {
+fn the_audit_finds_no_mismatch_in_a_correct_store_up_to_its_last_write() {
     let mut audits = 0;
     let mut inconclusive = 0;
     for seed in 0..24 {
@@ -190,7 +190,7 @@ fn create_if_absent(value: &'static str) -> Request {
 }
 
 #[test]
-fn a_state_missing_an_entry_has_a_mismatch() {
+fn the_audit_detects_a_store_that_skipped_a_log_entry() {
     let requests = [
         put("kept", "1", 0),
         put("deleted", "1", 0),
@@ -240,7 +240,7 @@ fn a_state_missing_an_entry_has_a_mismatch() {
 }
 
 #[test]
-fn a_compacted_value_that_no_transaction_has_written_is_a_mismatch() {
+fn the_audit_detects_a_value_that_no_logged_txn_wrote_even_after_compaction() {
     let revision = 3;
     let physical = false;
     let compaction = Request::Compaction(CompactionRequest { revision, physical });

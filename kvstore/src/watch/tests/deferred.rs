@@ -22,7 +22,7 @@ fn fixture_with_keys(prefixes: &[(impl AsRef<str>, usize)]) -> Fixture {
     let mut limits = Limits::default();
     limits.limit_revisions(LIMIT);
     limits.ordinary_bytes = ORDINARY_KEYS * VALUE_BYTES + VALUE_BYTES / 2;
-    // Chunks end after one revision, so that the limit applies to all of their events.
+    // Limit each chunk to a single revision, so that the revision size limit applies to all events in the chunk.
     limits.step.rows = 1;
     limits.round.rows = 1;
     fixture.set_limits(limits);
@@ -163,7 +163,7 @@ fn overtake_waiting_watcher(times: usize) -> (Fixture, [WatchStream; 3]) {
 }
 
 #[test]
-fn revisions_that_fit_overtake_a_waiting_watcher_up_to_the_size_of_the_limit() {
+fn smaller_revisions_bypass_a_deferred_watcher_only_up_to_the_memory_limit() {
     let (mut fixture, [slow, waiting, busy]) = overtake_waiting_watcher(4);
     delete_prefix(&mut fixture, "busy/4");
     assert_eq!(event_count(&fixture, &busy), 0);
@@ -186,7 +186,7 @@ fn a_deferred_watcher_resumes_when_the_one_ahead_of_it_is_closed() {
 }
 
 #[test]
-fn each_watchers_part_of_a_large_revision_counts_against_the_limit() {
+fn a_large_revision_split_across_watchers_counts_against_one_memory_limit() {
     let prefixes: Vec<_> = (0..8).map(|number| (format!("a/{number}"), 1)).collect();
     let mut fixture = fixture_with_keys(&[&prefixes[..], &[("b".to_owned(), 3)]].concat());
     let stalled: Vec<_> = prefixes

@@ -100,7 +100,7 @@ fn a_watcher_receives_the_revisions_before_the_one_that_is_too_large() {
 }
 
 #[test]
-fn a_watcher_waits_for_the_copy_that_a_slow_watcher_holds() {
+fn a_watcher_waits_while_a_slow_watcher_uses_the_memory_for_large_revisions() {
     let mut fixture = fixture_with_keys(60, &"v".repeat(100_000));
     fixture.hub.limit_revisions(7_000_000);
     fixture.delete("big/", "big0");
@@ -129,7 +129,7 @@ fn a_watcher_waits_for_the_copy_that_a_slow_watcher_holds() {
 }
 
 #[test]
-fn a_watcher_that_is_still_receiving_one_large_delete_waits_for_the_next() {
+fn a_second_large_delete_is_deferred_until_the_watcher_has_received_the_first() {
     let mut fixture = Fixture::new();
     fixture.hub.limit_revisions(7_000_000);
     for key in (0..60).flat_map(|index| [format!("big/a/{index}"), format!("big/b/{index}")]) {
@@ -155,7 +155,7 @@ fn a_watcher_that_is_still_receiving_one_large_delete_waits_for_the_next() {
 }
 
 #[test]
-fn the_copies_for_different_ranges_share_the_limit() {
+fn watchers_of_different_ranges_share_the_memory_limit_for_large_revisions() {
     let mut fixture = fixture_with_keys(20_000, "v");
     // This limit is enough for the events, but not for a second copy of all of them.
     fixture.hub.limit_revisions(3_000_000);

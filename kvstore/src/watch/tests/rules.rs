@@ -341,7 +341,7 @@ fn a_progress_request_gets_a_response_once_all_watchers_are_synced() {
 }
 
 #[test]
-fn final_progress_is_sent_if_requested_or_needed_to_resume() {
+fn a_finishing_stream_sends_progress_if_requested_or_needed_to_resume() {
     let mut fixture = Fixture::new();
     fixture.put("x", "2");
     let old = fixture.watch(watch("quiet", "", 0));
@@ -373,7 +373,7 @@ fn final_progress_is_sent_if_requested_or_needed_to_resume() {
 }
 
 #[test]
-fn final_progress_never_covers_an_undelivered_event() {
+fn progress_sent_by_a_finishing_stream_never_covers_an_undelivered_event() {
     let mut fixture = Fixture::new();
     let request = WatchCreateRequest {
         progress_notify: true,
@@ -443,7 +443,7 @@ fn watchers_of_one_stream_share_notifications_with_equal_events() {
 }
 
 #[test]
-fn revisions_published_together_share_a_response_unless_intervals_interleave() {
+fn revisions_are_batched_in_one_response_unless_watchers_of_other_ranges_match_too() {
     let mut fixture = Fixture::new();
     let stream = fixture.hub.open();
     for request in [watch("a", "", 0), watch("a", "", 0), watch("a", "c", 0)] {

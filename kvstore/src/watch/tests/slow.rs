@@ -110,7 +110,7 @@ fn a_revision_with_many_watchers_is_delivered_in_steps_before_newer_ones() {
 }
 
 #[test]
-fn watchers_continue_in_the_history_of_an_installed_snapshot() {
+fn watchers_catch_up_on_missed_events_after_a_snapshot_install() {
     let mut fixture = Fixture::new();
     let mut leader = Fixture::new();
     let entries = [put("a", "2"), put("b", "3"), put("a", "4"), put("a", "5")];
@@ -141,7 +141,7 @@ fn watchers_continue_in_the_history_of_an_installed_snapshot() {
 }
 
 #[test]
-fn a_snapshot_compacted_beyond_a_watcher_cancels_it() {
+fn installing_a_snapshot_cancels_watchers_behind_its_compact_revision() {
     let mut fixture = Fixture::new();
     let stream = fixture.watch(watch("a", "", 0));
     fixture.deliver_all();

@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ignore_value_or_ignore_lease_put_after_an_open_delete_is_rejected() {
+    fn an_ignore_value_or_ignore_lease_put_after_a_from_key_delete_is_rejected() {
         let ignoring_put = |key: &'static str, ignore_value: bool| {
             let request = PutRequest {
                 key: key.into(),

@@ -127,8 +127,11 @@ impl<B: ServerBackend> Rpc<'_, B> {
         let reader = self.backend.reader();
         let offload = self.backend.offload();
         self.commit_database().await?;
-        let image_reader = reader.clone();
-        let image = offload.disk().try_run(move || image_reader.image()).await?;
+        let snapshot_reader = reader.clone();
+        let image = offload
+            .disk()
+            .try_run(move || snapshot_reader.image())
+            .await?;
         let image = image.map_err(|error| ServerError::Other(error.to_string()))?;
         let version = storage_version(reader.cluster_version());
         let version = version.map_or_else(String::new, |version| version.to_string());

@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn dispatch_supports_the_when_behind_policy_of_every_method() {
+    fn every_method_that_must_stop_on_a_lagging_member_is_interruptible() {
         for ((path, rpc_type), mode) in METHODS.iter().zip(MODES) {
             let continues = Properties::of(path).expect(path).when_behind == WhenBehind::Continues;
             let is_interruptible = *rpc_type != RpcType::Unary || *mode == "uncoded";

@@ -301,7 +301,7 @@ mod tests {
     use crate::methods::METHODS;
 
     #[test]
-    fn every_method_starts_with_a_series_of_zero() {
+    fn grpc_metric_series_are_registered_for_every_method_at_startup() {
         let metrics = Metrics::new().unwrap();
         let grpc = GrpcMetrics::register(&metrics.recorder(), METHODS, MetricsDetail::Basic);
         let scrape = Scrape::parse(&metrics.render()).unwrap();

@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_grow_and_the_last_one_has_the_total_count() {
+    fn range_stream_responses_double_in_size_and_the_last_has_the_total_count() {
         let (sizes, last) = read(100, Parts::new(range_request(0)));
         assert_eq!(sizes, [10, 20, 40, 30]);
         assert!(last.header.is_some() && last.count == 100 && !last.more);
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn the_size_of_parts_is_bounded() {
+    fn the_range_stream_key_limit_adapts_to_the_response_size() {
         assert_eq!(next_part_limit(100, PART_BYTES), 100);
         assert_eq!(next_part_limit(100, 10), 200);
         assert_eq!(next_part_limit(100, PART_BYTES * 3), 50);

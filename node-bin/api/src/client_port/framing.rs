@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_stream_is_split_until_the_next_flush() {
+    fn frames_of_a_closed_stream_are_still_split_per_message_until_the_next_flush() {
         let streams = GrpcStreams::default();
         let mut splitter = Splitter::new(streams.clone());
         drop(streams.register(1));

@@ -246,7 +246,7 @@ async fn run_client_mix(network: &Network, seed: u64, stalled_rpcs: Range<usize>
 }
 
 #[tokio::test(start_paused = true)]
-async fn within_a_quarter_of_the_budget_nothing_waits_and_nothing_is_reset() {
+async fn no_rpc_waits_or_is_reset_below_a_quarter_of_the_memory_budget() {
     for seed in 0..4 {
         let network = Network::start(BUDGET);
         assert!(run_client_mix(&network, seed, 1..4).await <= BUDGET / 4);
@@ -273,7 +273,7 @@ async fn stalled_rpcs_do_not_block_other_clients_and_stay_within_the_budget() {
 /// The chunk size changes while the unread lists wait for a permit to read from the store. They must not keep that
 /// permit.
 #[tokio::test(start_paused = true)]
-async fn unread_lists_do_not_hold_store_read_permits_while_other_lists_are_read() {
+async fn unread_range_responses_do_not_hold_store_read_permits() {
     let network = Network::start(512 << 20);
     let connection = network.connect(1 << 30).await;
     let mut unread_rpcs = Vec::new();
@@ -300,7 +300,7 @@ async fn unread_lists_do_not_hold_store_read_permits_while_other_lists_are_read(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_that_is_abandoned_without_a_leader_is_withdrawn() {
+async fn a_write_cancelled_while_there_is_no_leader_is_not_applied_later() {
     let network = Network::start(BUDGET);
     let member = &network.server.member;
     let connection = network.connect(1 << 20).await;

@@ -254,7 +254,7 @@ async fn cancellation_frees_waiting_requests_but_not_in_flight_proposals() {
 }
 
 #[tokio::test]
-async fn proposals_wait_for_the_window_unless_urgent_or_from_an_idle_client() {
+async fn the_in_flight_limit_delays_proposals_unless_urgent_or_from_an_idle_client() {
     let server = Server::with_small_budget(NEVER, NEVER).await;
     server.hold_proposals();
     let mut rpcs = JoinSet::new();

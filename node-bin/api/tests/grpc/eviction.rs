@@ -225,7 +225,7 @@ impl Network {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reader_may_pause_while_new_connections_wait() {
+async fn a_client_that_pauses_mid_response_is_not_evicted_for_a_new_connection() {
     for protocol in PROTOCOLS {
         let network = Network::start(ConnectionLimit::new("client", 1));
         let mut slow_reader = network.connect(protocol, 1000).await;

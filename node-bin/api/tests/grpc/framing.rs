@@ -177,7 +177,7 @@ async fn a_stream_that_ends_before_its_first_message_sends_only_trailers() {
 }
 
 #[tokio::test]
-async fn only_a_client_that_has_sent_no_request_gets_headers_before_a_message() {
+async fn response_headers_are_sent_early_only_on_streams_with_no_request_yet() {
     let server = Server::start().await;
     let mut client = connect(&server).await;
     let leader_request = LeaderRequest { name: "e".into() };
@@ -266,7 +266,7 @@ async fn a_half_closed_watch_stays_open_without_watchers() {
 }
 
 #[tokio::test]
-async fn the_client_library_opens_streams_that_get_no_headers() {
+async fn the_client_library_opens_a_stream_without_waiting_for_response_headers() {
     let (server, writer) = Server::with_client().await;
     let client = library_client(&server);
     let progress = progress_request().encode_to_vec();

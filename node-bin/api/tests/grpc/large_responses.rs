@@ -128,7 +128,7 @@ async fn a_sorted_range_waits_for_memory_while_an_unsorted_one_proceeds() {
 }
 
 #[tokio::test]
-async fn an_oversized_response_is_rejected_without_reading_but_writes_are_applied() {
+async fn a_txn_with_an_oversized_response_fails_without_reading_but_applies_its_writes() {
     let mut options = service_options();
     options.txn_ops_max = 1000;
     let budget = InFlightOptions::default();

@@ -153,7 +153,7 @@ async fn a_shutdown_closes_a_renewal_stream_between_renewals() {
 }
 
 #[tokio::test]
-async fn a_keep_alive_stream_fails_with_the_leader_error() {
+async fn a_keep_alive_stream_fails_with_unavailable_if_there_is_no_leader() {
     let (server, client) = Server::with_client().await;
     server
         .member

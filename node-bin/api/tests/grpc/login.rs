@@ -190,7 +190,7 @@ async fn authentication_errors_match_etcd() {
 
 /// Members running 3.4 ignore the hash and would store the hash of an empty password.
 #[tokio::test]
-async fn passwords_are_in_the_log_only_for_old_members() {
+async fn plaintext_passwords_are_in_the_raft_log_only_at_cluster_version_3_4() {
     for (version, is_logged) in [(None, false), (Some("3.4.0"), true), (Some("3.6.0"), false)] {
         let server = Server::start().await;
         if let Some(version) = version {

@@ -258,7 +258,7 @@ async fn a_connection_is_closed_if_no_first_request_arrives() {
 }
 
 #[tokio::test]
-async fn connections_with_one_byte_do_not_wake_the_server() {
+async fn connections_that_stall_after_one_byte_do_not_cause_busy_polling() {
     let server = Server::start().await;
     let mut idle_sockets = Vec::new();
     for _ in 0..90 {

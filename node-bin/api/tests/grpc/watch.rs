@@ -317,7 +317,7 @@ fn enable_auth(server: &Server) {
 }
 
 #[tokio::test]
-async fn shutdown_advances_an_idle_watcher_past_the_compaction() {
+async fn shutdown_sends_a_progress_notification_to_a_watcher_behind_the_compaction() {
     let (server, client) = Server::with_client().await;
     let mut watcher = WatchClient::open(&client).await;
     let idle_watch_id = watcher.create(watch("quiet", "")).await.watch_id;

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_delta_turns_its_parent_into_a_longer_or_shorter_file() {
+    fn applying_a_delta_can_grow_or_shrink_the_parent_file() {
         for (last, expected) in [(4, ".ab.xyz"), (8, ".ab.....xyz")] {
             let delta = [&header(1, 2)[..], b"ab", &header(last, 3), b"xyz"].concat();
             for chunk_bytes in 1..=delta.len() {

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_base_within_an_earlier_history_starts_the_chain() {
+    fn joining_histories_starts_from_a_base_inside_an_earlier_history() {
         let shapes = [
             (Some(20), Some((10, 20))),
             (Some(8), None),

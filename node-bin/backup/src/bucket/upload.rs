@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_grow_only_when_an_object_would_have_too_many() {
+    fn multipart_upload_parts_grow_only_to_stay_within_10_000_parts() {
         assert_eq!(part_bytes(64 << 30), PART_BYTES_MIN);
         for bytes in [0, 70 << 30, 78 << 30, 79 << 30, 1 << 40] {
             let sealed: u64 = bytes + bytes / 20;

@@ -1,7 +1,7 @@
 //! Creates and uploads bases, which are full snapshots of the database.
 //!
-//! The database image is first copied to a local file. An open image prevents the database from reusing pages, so it
-//! must not be held while waiting for a slow bucket.
+//! The database snapshot is first copied to a local file. An open [`Image`] prevents the database from reusing pages,
+//! so it must not be held while waiting for a slow bucket.
 //!
 //! Invariant: the copy for a history's first base does not wait for the bucket to come back, but at most for one upload
 //! attempt to fail. The entries that are queued during an outage therefore follow a base, and can be exported later.
@@ -44,15 +44,15 @@ struct LastCopy {
     is_discarded: bool,
 }
 
-/// An image that is to be stored as a base.
+/// A database snapshot that is to be stored as a base.
 struct DueBase {
     image: Image,
     run: Run,
     /// Whether the history of `run` has no base yet.
     is_first: bool,
-    /// Whether the image was taken at startup.
-    is_startup_image: bool,
-    /// The number of confirmations that had failed before the image was taken.
+    /// Whether the snapshot was taken at startup.
+    is_startup_snapshot: bool,
+    /// The number of confirmations that had failed before the snapshot was taken.
     failed_confirmations: u64,
 }
 
@@ -84,16 +84,16 @@ enum UploadOutcome {
     Deferred(LocalBase),
 }
 
-/// Returns an image of the database before `store` applies any further entries, if that image is usable as a base. A
-/// new member has no such image, so its first base is taken as soon as it has applied an entry or a snapshot.
-pub(super) fn image_at_start(store: &Store) -> Option<Image> {
+/// Returns a snapshot of the database before `store` applies any further entries, if it is usable as a base. A new
+/// member has no such snapshot, so its first base is taken as soon as it has applied an entry or a Raft snapshot.
+pub(super) fn snapshot_at_start(store: &Store) -> Option<Image> {
     let image = store.image().ok()?;
     (image.index() == store.applied().0 && !is_corrupt(&store.reader())).then_some(image)
 }
 
 impl Sender {
-    /// Uploads bases until the member stops. `start` is the image of the database at startup, which precedes the entries
-    /// that the member missed while it was down.
+    /// Uploads bases until the member stops. `start` is the snapshot of the database at startup, which precedes the
+    /// entries that the member missed while it was down.
     pub(super) async fn send_bases(&self, start: Option<Image>) {
         let mut schedule = Schedule::default();
         if let Some(image) = start {
@@ -101,7 +101,7 @@ impl Sender {
                 image,
                 run: self.start.0,
                 is_first: true,
-                is_startup_image: true,
+                is_startup_snapshot: true,
                 failed_confirmations: 0,
             };
             self.send_base(due_base, &mut schedule).await;
@@ -143,7 +143,7 @@ impl Sender {
         }
     }
 
-    /// Waits until a base is due and its image is available.
+    /// Waits until a base is due and its database snapshot is available.
     async fn next_due(&self, schedule: &mut Schedule) -> DueBase {
         loop {
             let run = self.queue.run();
@@ -163,14 +163,14 @@ impl Sender {
                 continue;
             }
             let failed_confirmations = self.destination.failed_confirmations.load(Relaxed);
-            match self.image(run, is_first).await {
+            match self.take_snapshot(run, is_first).await {
                 _ if self.queue.run() != run => {}
                 Ok(image) => {
                     return DueBase {
                         image,
                         run,
                         is_first,
-                        is_startup_image: false,
+                        is_startup_snapshot: false,
                         failed_confirmations,
                     };
                 }
@@ -208,18 +208,18 @@ impl Sender {
         }
     }
 
-    /// Copies an image, and uploads it once the bucket has a history for it.
+    /// Copies a database snapshot, and uploads it once the bucket has a history for it.
     async fn send_base(&self, due_base: DueBase, schedule: &mut Schedule) {
         let DueBase {
             image,
             run,
-            is_startup_image,
+            is_startup_snapshot,
             failed_confirmations,
             ..
         } = due_base;
         let time = Instant::now();
-        // Other images are taken only if there is enough free space. The next attempt will report the error.
-        if is_startup_image && self.check_free_space().await.is_err() {
+        // Other snapshots are taken only if there is enough free space. The next attempt will report the error.
+        if is_startup_snapshot && self.check_free_space().await.is_err() {
             return;
         }
         let (bytes, has_caught_up) = {
@@ -231,7 +231,7 @@ impl Sender {
         };
         // Watch for the history during the copy, because the next one may have replaced it by the end.
         let mut copy = pin!(self.copy(image));
-        let mut history = pin!(self.history_for(run, is_startup_image));
+        let mut history = pin!(self.history_for(run, is_startup_snapshot));
         let (base, progress) = tokio::select! {
             progress = &mut history => (copy.await, progress),
             base = &mut copy => match base {
@@ -241,7 +241,7 @@ impl Sender {
         };
         // A starting member often receives a snapshot from the leader, and the resulting history needs a base
         // immediately.
-        let is_starting = is_startup_image || (!has_caught_up && base.is_some());
+        let is_starting = is_startup_snapshot || (!has_caught_up && base.is_some());
         let next_copy_at = if is_starting {
             time
         } else {
@@ -281,15 +281,15 @@ impl Sender {
 
     /// Waits until a base may be uploaded to the history of `run`. Returns `None` if `run` ends first.
     ///
-    /// Except for the image taken at startup, this also waits until the member has caught up with the cluster. Before
-    /// that, one snapshot from the leader may follow another, and each would cause an upload.
-    async fn history_for(&self, run: Run, is_startup_image: bool) -> Option<UploadProgress> {
+    /// Except for the database snapshot taken at startup, this also waits until the member has caught up with the
+    /// cluster. Before that, one Raft snapshot from the leader may follow another, and each would cause an upload.
+    async fn history_for(&self, run: Run, is_startup_snapshot: bool) -> Option<UploadProgress> {
         loop {
             let (progress, has_caught_up) = {
                 let coverage = self.coverage.lock();
                 (coverage.history_for_run(run), coverage.has_caught_up())
             };
-            let is_ready = is_startup_image || has_caught_up || self.draining.is_cancelled();
+            let is_ready = is_startup_snapshot || has_caught_up || self.draining.is_cancelled();
             if (is_ready && progress.is_some()) || self.queue.run() != run {
                 return progress.filter(|_| is_ready);
             }
@@ -297,9 +297,9 @@ impl Sender {
         }
     }
 
-    /// Returns an image for the history of `run`, if a base can be taken now. A first base is as early as possible, so
-    /// that the most entries follow it. A later one includes all published entries.
-    async fn image(&self, run: Run, is_first: bool) -> Result<Image, (Reason, String)> {
+    /// Returns a database snapshot for the history of `run`, if a base can be taken now. A first base is as early as
+    /// possible, so that the most entries follow it. A later one includes all published entries.
+    async fn take_snapshot(&self, run: Run, is_first: bool) -> Result<Image, (Reason, String)> {
         if is_corrupt(&self.reader) {
             return Err((Reason::Database, "the CORRUPT alarm is active".into()));
         }
@@ -336,7 +336,7 @@ impl Sender {
             .await
     }
 
-    /// Copies the image to a local file. On failure, reports the error and returns `None`.
+    /// Copies the database snapshot to a local file. On failure, reports the error and returns `None`.
     async fn copy(&self, image: Image) -> Option<LocalBase> {
         let dir = self.options.scratch_dir.clone();
         let abort = self.destination.abort.clone();

@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lost_history_covers_nothing_and_does_not_affect_the_next() {
+    fn a_lost_history_is_not_exportable_and_does_not_affect_the_next_history() {
         let old = HistoryId(1);
         let new = HistoryId(2);
         let mut coverage = Coverage::new(BACKUP_COVERED.gauge(&Default::default(), &[]));
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_member_is_covered_only_while_the_bucket_confirms() {
+    fn backup_coverage_of_an_idle_member_advances_only_after_a_recent_bucket_check() {
         let mut coverage = Coverage::new(BACKUP_COVERED.gauge(&Default::default(), &[]));
         coverage.record_history_start(HistoryId(1), 0, Run::default(), 0);
         coverage.record_base(HistoryId(1), 5);

@@ -93,7 +93,7 @@ async fn a_hanging_bucket_is_reported_and_does_not_block_shutdown() {
 }
 
 #[test]
-fn a_bucket_that_overwrites_objects_is_not_reported_as_lost() {
+fn a_history_is_not_reported_as_lost_if_the_bucket_allows_overwrites() {
     let (hang_guard, destination) = hanging_destination();
     let history = HistoryId(1);
     drop(hang_guard);

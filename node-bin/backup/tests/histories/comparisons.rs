@@ -81,7 +81,7 @@ async fn restarted_with(bucket: &TestBucket, value: &'static str) -> Member {
 }
 
 #[tokio::test]
-async fn a_history_is_compared_with_the_one_that_ends_at_its_first_base() {
+async fn a_first_base_is_compared_with_the_final_state_of_the_previous_history() {
     let bucket = TestBucket::new(true);
     restarted_with(&bucket, "1000")
         .await
@@ -162,7 +162,7 @@ async fn keys_are_compared_across_missing_entries_and_a_compaction() {
 }
 
 #[tokio::test]
-async fn prune_retains_only_the_final_state_of_an_uncompared_history() {
+async fn prune_keeps_the_final_state_of_a_history_not_verifiable_against_the_next() {
     let bucket = TestBucket::new(false);
     let mut member = Member::new(1, RULES, 0);
     member.send_history(&bucket, 1).await;
@@ -201,7 +201,7 @@ async fn prune_retains_only_the_final_state_of_an_uncompared_history() {
 }
 
 #[tokio::test]
-async fn overlapping_histories_of_two_members_are_compared_at_both_ends() {
+async fn histories_of_two_members_are_compared_at_the_start_and_end_of_their_overlap() {
     for (first, last, mismatch_index) in
         [("a", "b", None), ("x", "b", Some(3)), ("a", "x", Some(5))]
     {

@@ -15,7 +15,7 @@ use crate::harness::{Member, NOW_MS, collect_warnings, export, open_archive};
 
 /// A cutoff that is after every history.
 const FUTURE_CUTOFF: u64 = u64::MAX;
-/// The position of the history that holds the parent.
+/// Index, among the fixture's histories, of the one that holds the parent snapshot of the deltas.
 const PARENT_POSITION: usize = 1;
 
 /// Opens a copy of the fixture.
@@ -54,7 +54,7 @@ fn prune(archive: &Archive) -> Vec<HistoryId> {
 }
 
 #[test]
-fn a_delta_exports_and_matches_the_history_before_it() {
+fn a_delta_base_can_be_exported_and_matches_the_previous_history() {
     let (_dir, archive, histories) = fixture();
     for (number, history) in histories.iter().enumerate().skip(PARENT_POSITION + 1) {
         let (base, _) = history.bases[0];

@@ -413,7 +413,7 @@ impl Member {
         scrape::value(&text, &format!("node_bin_backup_{name}"))
     }
 
-    /// The number of database images that have been read and released.
+    /// The number of database snapshots that have been read and released.
     pub(crate) fn copies(&self) -> f64 {
         let name = "etcd_disk_backend_snapshot_duration_seconds_count";
         scrape::value(&self.store_metrics.render(), name)

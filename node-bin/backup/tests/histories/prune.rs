@@ -133,7 +133,7 @@ async fn a_corrupt_base_or_segment_stops_prune_before_any_deletion() {
 }
 
 #[tokio::test]
-async fn an_emptied_cluster_does_not_replace_its_old_history() {
+async fn prune_keeps_the_old_history_after_a_cluster_restarts_empty() {
     let bucket = TestBucket::new(false);
     let mut old_member = Member::new(1, RULES, 0);
     old_member.send_history(&bucket, 5).await;

@@ -204,7 +204,7 @@ fn put(value: &'static str) -> Bytes {
 }
 
 #[tokio::test]
-async fn an_entry_with_a_different_outcome_stops_the_replay() {
+async fn replay_fails_if_an_entry_gives_a_different_result_than_in_the_cluster() {
     let bucket = TestBucket::new(false);
     let mut member = Member::new(1, RULES, 0);
     member.start(&bucket);

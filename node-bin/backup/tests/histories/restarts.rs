@@ -54,7 +54,7 @@ async fn the_first_base_has_the_startup_state_even_if_the_bucket_is_down() {
 }
 
 #[tokio::test]
-async fn a_history_that_starts_while_the_bucket_is_down_can_be_exported_for_that_time() {
+async fn a_history_started_during_a_bucket_outage_can_be_exported_at_every_index() {
     for (has_data, gets_snapshot) in [(false, false), (false, true), (true, true)] {
         let bucket = TestBucket::new(false);
         let mut member = Member::empty(1, RULES, 0);

@@ -122,7 +122,7 @@ async fn aws_with_object_lock_write_conflicts_and_an_encryption_policy_round_tri
 }
 
 #[tokio::test]
-async fn a_failing_first_base_does_not_block_the_copy_for_the_next_history() {
+async fn a_failing_base_upload_does_not_block_the_database_copy_for_the_next_history() {
     let service = Arc::<MockS3>::default();
     let mut member = small_member();
     service.intercept(|request| {

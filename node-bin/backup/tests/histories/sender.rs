@@ -1,4 +1,5 @@
-//! Invariants 2, 3 and 5: everything that is reported as covered can be exported, and the queue never blocks.
+//! Tests of the sender (invariants 2, 3 and 5 in the crate's README): every point in time that the coverage metric
+//! reports can be exported, and the backup queue never blocks writes.
 
 use std::fs;
 
@@ -124,7 +125,7 @@ async fn an_idle_member_notices_that_the_directory_was_emptied() {
 }
 
 #[tokio::test]
-async fn a_base_follows_when_a_failed_confirmation_has_hidden_a_loss() {
+async fn a_base_lost_during_a_bucket_outage_is_uploaded_again() {
     let (bucket, member) = member_with_fresh_base().await;
     let id = bucket.newest_history().id;
     let moved_dir = bucket.key_path().with_file_name("aside");
@@ -140,7 +141,7 @@ async fn a_base_follows_when_a_failed_confirmation_has_hidden_a_loss() {
 }
 
 #[tokio::test]
-async fn a_copy_that_was_discarded_in_an_outage_does_not_delay_the_next_base() {
+async fn a_database_copy_discarded_during_an_outage_does_not_delay_the_next_base() {
     let bucket = TestBucket::new(false);
     let mut member = Member::new(1, RULES, 0);
     // The minimum interval between two copies is longer than the test timeout.
@@ -158,7 +159,7 @@ async fn a_copy_that_was_discarded_in_an_outage_does_not_delay_the_next_base() {
 }
 
 #[tokio::test]
-async fn a_full_queue_is_dropped_and_a_new_history_follows() {
+async fn an_upload_queue_overflow_starts_a_new_history() {
     let bucket = TestBucket::new(false);
     let mut member = Member::new(1, RULES, 0);
     member.start(&bucket);

@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn every_setting_has_a_location_that_causes_no_warning() {
+    fn every_setting_is_read_without_a_warning_from_its_config_file_section() {
         for flag in flags().filter(|flag| flag.effect == Effect::Used) {
             let value = match flag.kind {
                 Kind::Bool if flag.name != "version" => "true",

@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wal_is_missing_only_if_the_last_start_had_it_next_to_the_database() {
+    fn a_wal_is_classified_as_missing_only_if_it_was_last_in_the_data_dir() {
         let data_dir = tempfile::tempdir().unwrap();
         let default_config = config(data_dir.path(), &[]);
         let separate_wal_config = config(data_dir.path(), &["--wal-dir=/nonexistent/wal"]);

@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn peers_are_not_awaited_without_a_fixed_peer_port() {
+    async fn a_member_without_a_fixed_peer_port_is_treated_as_unknown_to_peers() {
         assert!(!bind(None).is_known_to_peers);
 
         let assigned = bind(Some("http://127.0.0.1:0"));

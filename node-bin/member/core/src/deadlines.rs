@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_finishes_or_times_out_on_time_whenever_the_ticker_stops() {
+    async fn request_deadlines_are_exact_no_matter_when_the_deadline_ticker_stops() {
         for ticker_ms in [0, 200, 700, 20_000] {
             for duration_ms in [1, 399, 401, 6000] {
                 assert_eq!(
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_ticker_runs_only_for_a_while_after_a_request() {
+    async fn the_deadline_ticker_starts_on_a_request_and_stops_when_idle() {
         let deadlines = Deadlines::default();
         let is_ticking_after = async |delay| {
             sleep(delay).await;

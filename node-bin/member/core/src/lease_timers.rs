@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_without_a_quorum_does_not_count() {
+    fn time_without_a_quorum_does_not_count_toward_lease_expiry() {
         let start = Instant::now();
         let real = |ms| start + Duration::from_millis(ms);
         let mut clock = QuorumClock::new(start, Duration::from_millis(600));

@@ -53,7 +53,7 @@ pub(super) struct PassiveListener {
     is_empty: Mutex<bool>,
     report: Mutex<Option<Vec<u8>>>,
     /// The last cluster whose member has asked for the report, and when.
-    last_survey: Mutex<Option<(ClusterId, Instant)>>,
+    last_report_request: Mutex<Option<(ClusterId, Instant)>>,
 }
 
 impl PassiveListener {
@@ -73,8 +73,8 @@ impl PassiveListener {
     }
 
     /// Returns a running cluster that has recently asked for the report, which means that it lists this process.
-    pub(super) fn surveying_cluster(&self) -> Option<ClusterId> {
-        let (cluster, received_at) = (*self.last_survey.lock())?;
+    pub(super) fn querying_cluster(&self) -> Option<ClusterId> {
+        let (cluster, received_at) = (*self.last_report_request.lock())?;
         (received_at.elapsed() < REQUEST_TTL).then_some(cluster)
     }
 
@@ -156,7 +156,7 @@ impl PassiveListener {
             if let Some(cluster) = parse_headers(&head)
                 .and_then(|header_map| Headers::new(&header_map).cluster_id()?.parse().ok())
             {
-                *self.last_survey.lock() = Some((cluster, Instant::now()));
+                *self.last_report_request.lock() = Some((cluster, Instant::now()));
             }
             let report = self.report.lock().clone()?;
             let response_head = format!(

@@ -50,7 +50,7 @@ use super::{
     error::HealError,
     learner,
     list::ListFile,
-    report::{Checks, Report, Survey},
+    report::{Checks, PeerResponses, Report},
     stored::StoredMember,
 };
 
@@ -213,14 +213,14 @@ impl MembersFile {
         &self,
         member: &RunningMember,
     ) -> Result<DataState, HealError> {
-        let survey = self.survey(member).await;
+        let peer_responses = self.query_peers(member).await;
         let cluster = member.ids.cluster_id;
-        if let Err(error) = survey.check_not_dropped(cluster) {
+        if let Err(error) = peer_responses.check_not_dropped(cluster) {
             self.cx.fence_if_dropped(member.id(), &error).await;
             return Err(error);
         }
         let is_confirmed =
-            member.reader.is_removed(member.id()) || survey.confirms_removal(cluster);
+            member.reader.is_removed(member.id()) || peer_responses.confirms_removal(cluster);
         if is_confirmed {
             tracing::warn!(id = %member.id(), "members file: this member was removed; it keeps its files, and rejoins under a new ID if it is listed");
             Ok(DataState::Removed)
@@ -235,13 +235,14 @@ impl MembersFile {
 
     /// Whether the leader could replace this member immediately if it stopped.
     pub(super) async fn is_replaceable(&self, member: &RunningMember) -> bool {
-        let survey = self.survey(member).await;
+        let peer_responses = self.query_peers(member).await;
         self.file.current().is_ok_and(|list| {
-            reconcile::view(member, &list, &member.reader.members(), &survey).can_replace_local()
+            reconcile::view(member, &list, &member.reader.members(), &peer_responses)
+                .can_replace_local()
         })
     }
 
-    async fn survey(&self, member: &RunningMember) -> Survey {
-        Survey::run_from_member(member, self.file.current().ok().as_deref()).await
+    async fn query_peers(&self, member: &RunningMember) -> PeerResponses {
+        PeerResponses::query_from_member(member, self.file.current().ok().as_deref()).await
     }
 }

@@ -1,4 +1,4 @@
-//! The report that each process publishes on its peer port, and the survey that collects the reports of the others.
+//! The report that each process publishes on its peer port, and the queries that collect the reports of its peers.
 //!
 //! Reports are JSON, and members of different releases exchange them, so fields are never renamed or removed.
 //! Invariant: a report counts only for a URL that its sender advertises, because a stale DNS record can lead to an
@@ -232,16 +232,16 @@ impl Response {
 
 /// The responses from one round of requests, keyed by peer URL.
 #[derive(Clone, Default)]
-pub(super) struct Survey(pub BTreeMap<String, Response>);
+pub(super) struct PeerResponses(pub BTreeMap<String, Response>);
 
-impl Survey {
+impl PeerResponses {
     /// Queries every other member, and every other entry in the list.
-    pub(super) async fn run_from_member(
+    pub(super) async fn query_from_member(
         member: &RunningMember,
         list: Option<&MemberList>,
-    ) -> Survey {
+    ) -> PeerResponses {
         let config = &member.config;
-        let mut survey = Survey::default();
+        let mut peer_responses = PeerResponses::default();
         let listed_members = list.iter().flat_map(|list| &list.0);
         let listed_member =
             listed_members.filter(|listed_member| listed_member.name != config.name);
@@ -252,10 +252,10 @@ impl Survey {
         others.retain(|other| other.id != member.id());
         urls.extend(others.into_iter().flat_map(|other| other.peer_urls));
         let request_timeout = config.peer_dial_timeout();
-        survey
+        peer_responses
             .query(&member.peers, urls, member.id(), request_timeout)
             .await;
-        survey
+        peer_responses
     }
 
     /// Queries the URLs that have not been queried yet.

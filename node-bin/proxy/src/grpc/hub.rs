@@ -98,12 +98,13 @@ pub(super) struct Hub {
 
 #[derive(Default)]
 struct State {
-    /// The groups, each keyed by the number of its first watcher.
+    /// The groups, keyed by group ID. A group that is created for a new watcher has the ID of that watcher's
+    /// subscription.
     groups: HashMap<u64, Group>,
     /// For each `GroupKey`, the up-to-date group that other watchers can join.
     joinable: HashMap<GroupKey, u64>,
     group_by_watcher: HashMap<u64, u64>,
-    last_number: u64,
+    last_id: u64,
 }
 
 /// Everything needed to create a group's upstream watch.
@@ -134,7 +135,7 @@ struct Watcher {
 /// A watcher's registration in the hub. Dropping it removes the watcher.
 pub(super) struct Subscription {
     hub: Arc<Hub>,
-    number: u64,
+    id: u64,
 }
 
 impl Hub {
@@ -164,17 +165,23 @@ impl Hub {
             first_revision: next_revision,
             wants_progress: false,
         };
-        let number = state.last_number + 1;
-        self.create_group(state, upstream, watch, [(number, watcher)].into(), None);
-        state.coalesce(number, next_revision == revision + 1);
+        let subscription_id = state.last_id + 1;
+        self.create_group(
+            state,
+            upstream,
+            watch,
+            [(subscription_id, watcher)].into(),
+            None,
+        );
+        state.coalesce(subscription_id, next_revision == revision + 1);
         self.update_metrics(state);
         Subscription {
             hub: Arc::clone(self),
-            number,
+            id: subscription_id,
         }
     }
 
-    /// Creates a group with the next unused group number. If `slow_outbox` is set, the group does not read from its
+    /// Creates a group with the next unused group ID. If `slow_outbox` is set, the group does not read from its
     /// upstream watch until that outbox has capacity.
     fn create_group(
         self: &Arc<Self>,
@@ -184,8 +191,8 @@ impl Hub {
         watchers: HashMap<u64, Watcher>,
         slow_outbox: Option<Arc<Outbox>>,
     ) {
-        state.last_number += 1;
-        let number = state.last_number;
+        state.last_id += 1;
+        let group_id = state.last_id;
         let next_revision = watch.next_revision();
         let progress_requested = Arc::new(Notify::new());
         if watchers.values().any(|watcher| watcher.wants_progress) {
@@ -193,14 +200,14 @@ impl Hub {
         }
         let may_pause = upstream.key.owner.is_none();
         let group_task =
-            Arc::clone(self).run_group(number, watch, may_pause, Arc::clone(&progress_requested));
+            Arc::clone(self).run_group(group_id, watch, may_pause, Arc::clone(&progress_requested));
         let task = tokio::spawn(async move {
             if let Some(slow_outbox) = slow_outbox {
                 slow_outbox.wait_for_capacity().await;
             }
             group_task.await;
         });
-        (state.group_by_watcher).extend(watchers.keys().map(|watcher| (*watcher, number)));
+        (state.group_by_watcher).extend(watchers.keys().map(|watcher| (*watcher, group_id)));
         let group = Group {
             upstream,
             next_revision,
@@ -208,12 +215,12 @@ impl Hub {
             progress_requested,
             _task: AbortOnDropHandle::new(task),
         };
-        state.groups.insert(number, group);
+        state.groups.insert(group_id, group);
     }
 
     /// Moves each stream that has fallen far behind the rest of its group into a new group.
-    fn split_off_slow_streams(self: &Arc<Self>, state: &mut State, number: u64) {
-        while let Some(group) = state.groups.get_mut(&number)
+    fn split_off_slow_streams(self: &Arc<Self>, state: &mut State, group_id: u64) {
+        while let Some(group) = state.groups.get_mut(&group_id)
             && group.sole_outbox().is_none()
             && let Some(full_outbox) = group
                 .watchers
@@ -238,7 +245,7 @@ impl Hub {
     /// Delivers responses from a group's upstream watch until the group is removed.
     async fn run_group(
         self: Arc<Self>,
-        number: u64,
+        group_id: u64,
         mut watch: Watch,
         may_pause: bool,
         progress_requested: Arc<Notify>,
@@ -260,10 +267,11 @@ impl Hub {
                 // and they ignore a second `created` response, so close their streams.
                 Some(Ok(response)) if response.created => {
                     let message = format!("the watch cannot go on: {}", response.cancel_reason);
-                    self.close_streams(number, |_| Some(Status::unavailable(message)));
+                    self.close_streams(group_id, |_| Some(Status::unavailable(message)));
                 }
                 Some(Ok(response)) => {
-                    if let Some(slow_outbox) = self.deliver(number, response, watch.next_revision())
+                    if let Some(slow_outbox) =
+                        self.deliver(group_id, response, watch.next_revision())
                         && timeout(PAUSE_AFTER, slow_outbox.wait_for_capacity())
                             .await
                             .is_err()
@@ -278,7 +286,7 @@ impl Hub {
                     }
                 }
                 Some(Err(error)) => {
-                    self.close_streams(number, |key| {
+                    self.close_streams(group_id, |key| {
                         (!key.is_recoverable(&error)).then(|| to_status(error))
                     });
                 }
@@ -291,14 +299,14 @@ impl Hub {
     /// Delivers a response to a group. Returns the outbox that the group must wait for, if any.
     fn deliver(
         self: &Arc<Self>,
-        number: u64,
+        group_id: u64,
         mut response: WatchResponse,
         next_revision: i64,
     ) -> Option<Arc<Outbox>> {
         response.translate(&self.namespace);
         let state = &mut *self.state.lock();
-        self.split_off_slow_streams(state, number);
-        let group = state.groups.get_mut(&number)?;
+        self.split_off_slow_streams(state, group_id);
+        let group = state.groups.get_mut(&group_id)?;
         let revision = response.header.unwrap_or_default().revision;
         let is_canceled = response.canceled;
         let other_watchers = group.watchers.len() - 1;
@@ -310,24 +318,24 @@ impl Hub {
             .filter(|outbox| !outbox.has_capacity())
             .cloned();
         if is_canceled {
-            state.remove(number);
+            state.remove(group_id);
         } else if slow_outbox.is_some() {
-            state.mark_unjoinable(number);
+            state.mark_unjoinable(group_id);
         } else {
-            state.coalesce(number, next_revision == revision + 1);
+            state.coalesce(group_id, next_revision == revision + 1);
         }
         self.update_metrics(state);
         slow_outbox
     }
 
     /// Closes a group's streams if `status_for` returns a status.
-    fn close_streams(&self, number: u64, status_for: impl FnOnce(&GroupKey) -> Option<Status>) {
+    fn close_streams(&self, group_id: u64, status_for: impl FnOnce(&GroupKey) -> Option<Status>) {
         let state = &mut *self.state.lock();
-        if let Some(group) = state.groups.get(&number)
+        if let Some(group) = state.groups.get(&group_id)
             && let Some(status) = status_for(&group.upstream.key)
         {
             (group.watchers.values()).for_each(|watcher| watcher.outbox.close(status.clone()));
-            state.remove(number);
+            state.remove(group_id);
             self.update_metrics(state);
         }
     }
@@ -340,52 +348,56 @@ impl Hub {
 impl State {
     /// Merges a group into the joinable group with the same key, if the joinable group can deliver every event that
     /// this group still needs. Otherwise, updates whether other groups may join this one.
-    fn coalesce(&mut self, number: u64, is_up_to_date: bool) {
-        let Some(group) = self.groups.get(&number) else {
+    fn coalesce(&mut self, group_id: u64, is_up_to_date: bool) {
+        let Some(group) = self.groups.get(&group_id) else {
             return;
         };
         match self.joinable.get(&group.upstream.key).copied() {
-            None if is_up_to_date => _ = self.joinable.insert(group.upstream.key.clone(), number),
-            Some(joinable) if joinable == number && !is_up_to_date => self.mark_unjoinable(number),
+            None if is_up_to_date => _ = self.joinable.insert(group.upstream.key.clone(), group_id),
+            Some(joinable) if joinable == group_id && !is_up_to_date => {
+                self.mark_unjoinable(group_id)
+            }
             Some(other)
-                if other != number && self.groups[&other].next_revision <= group.next_revision =>
+                if other != group_id
+                    && self.groups[&other].next_revision <= group.next_revision =>
             {
-                self.merge(number, other);
+                self.merge(group_id, other);
             }
             _ => {}
         }
     }
 
-    fn merge(&mut self, number: u64, target_number: u64) {
+    fn merge(&mut self, group_id: u64, target_group_id: u64) {
         let Some((group, target)) = self
             .groups
-            .remove(&number)
-            .zip(self.groups.get_mut(&target_number))
+            .remove(&group_id)
+            .zip(self.groups.get_mut(&target_group_id))
         else {
             return;
         };
-        for (watcher_number, mut watcher) in group.watchers {
+        for (subscription_id, mut watcher) in group.watchers {
             watcher.first_revision = watcher.first_revision.max(group.next_revision);
             if watcher.wants_progress {
                 target.progress_requested.notify_one();
             }
-            target.watchers.insert(watcher_number, watcher);
-            self.group_by_watcher.insert(watcher_number, target_number);
+            target.watchers.insert(subscription_id, watcher);
+            self.group_by_watcher
+                .insert(subscription_id, target_group_id);
         }
     }
 
     /// Stops other groups from joining this one.
-    fn mark_unjoinable(&mut self, number: u64) {
-        if let Some(group) = self.groups.get(&number)
-            && self.joinable.get(&group.upstream.key) == Some(&number)
+    fn mark_unjoinable(&mut self, group_id: u64) {
+        if let Some(group) = self.groups.get(&group_id)
+            && self.joinable.get(&group.upstream.key) == Some(&group_id)
         {
             self.joinable.remove(&group.upstream.key);
         }
     }
 
-    fn remove(&mut self, number: u64) {
-        self.mark_unjoinable(number);
-        let Some(group) = self.groups.remove(&number) else {
+    fn remove(&mut self, group_id: u64) {
+        self.mark_unjoinable(group_id);
+        let Some(group) = self.groups.remove(&group_id) else {
             return;
         };
         for watcher in group.watchers.keys() {
@@ -394,8 +406,8 @@ impl State {
     }
 
     fn group_for_watcher(&mut self, watcher: u64) -> Option<(u64, &mut Group)> {
-        let number = *self.group_by_watcher.get(&watcher)?;
-        Some((number, self.groups.get_mut(&number)?))
+        let group_id = *self.group_by_watcher.get(&watcher)?;
+        Some((group_id, self.groups.get_mut(&group_id)?))
     }
 }
 
@@ -494,8 +506,8 @@ fn encode(mut response: WatchResponse, allows_fragments: bool) -> Vec<Arc<Encode
 impl Subscription {
     /// Requests a progress notification for this watcher.
     pub(super) fn request_progress(&self) {
-        if let Some((_, group)) = self.hub.state.lock().group_for_watcher(self.number)
-            && let Some(watcher) = group.watchers.get_mut(&self.number)
+        if let Some((_, group)) = self.hub.state.lock().group_for_watcher(self.id)
+            && let Some(watcher) = group.watchers.get_mut(&self.id)
         {
             watcher.wants_progress = true;
             group.progress_requested.notify_one();
@@ -506,14 +518,14 @@ impl Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         let state = &mut *self.hub.state.lock();
-        let Some((number, group)) = state.group_for_watcher(self.number) else {
+        let Some((group_id, group)) = state.group_for_watcher(self.id) else {
             return;
         };
-        group.watchers.remove(&self.number);
+        group.watchers.remove(&self.id);
         if group.watchers.is_empty() {
-            state.remove(number);
+            state.remove(group_id);
         }
-        state.group_by_watcher.remove(&self.number);
+        state.group_by_watcher.remove(&self.id);
         self.hub.update_metrics(state);
     }
 }

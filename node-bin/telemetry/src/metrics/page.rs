@@ -63,7 +63,7 @@ fn row(metric: &Metric) -> String {
 }
 
 #[test]
-fn the_page_is_up_to_date() {
+fn the_metrics_reference_page_is_up_to_date() {
     let page = page();
     if env::var_os("UPDATE_PAGE").is_some() {
         fs::write(PAGE_PATH, &page).unwrap();
@@ -76,7 +76,7 @@ fn the_page_is_up_to_date() {
 }
 
 #[test]
-fn each_metric_is_declared_once_and_is_on_the_page() {
+fn each_metric_is_declared_once_and_documented() {
     let page = page();
     let mut names = BTreeSet::new();
     for Metric { name, .. } in declared_metrics() {

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_are_found_by_name() {
+    fn proc_file_values_are_looked_up_by_name() {
         let text = "TcpExt: a b\nTcpExt: 1 2\nIpExt: InOctets OutOctets\nIpExt: 300 400\n";
         assert_eq!(
             (ip_ext(text, "OutOctets"), ip_ext(text, "b")),

@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_valid_parent_is_read() {
+    fn a_valid_traceparent_header_is_parsed() {
         let parent = Parent {
             trace_id: 0x0af7651916cd43dd8448eb211c80319c,
             span_id: vec![0xb7, 0xad, 0x6b, 0x71, 0x69, 0x20, 0x33, 0x31],

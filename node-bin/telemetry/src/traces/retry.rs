@@ -102,7 +102,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_requested_delay_is_bounded() {
+    fn the_retry_delay_requested_by_the_collector_is_capped_at_a_minute() {
         for (requested, expected) in [(7, 7), (0, 0), (-1, 0), (i64::MAX, 60)] {
             assert_eq!(
                 requested_delay(&throttling_status(requested)),

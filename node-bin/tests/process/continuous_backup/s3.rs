@@ -97,7 +97,8 @@ fn a_bucket_over_tls_needs_a_trusted_certificate() {
     drop(member);
     let member = backup.start_single_member();
     wait_until_backed_up(&member);
-    // MinIO closes each connection on which it rejects `info`.
+    // MinIO rejects a repeated upload of the `info` object with status 412 and then closes the connection. This must
+    // not count as a bucket failure.
     assert_eq!(failure_count(&member, "bucket"), 0.0);
     drop(member);
     backup.run("backup verify", &backup.histories()[0]).unwrap();

@@ -70,7 +70,7 @@ fn a_late_initial_member_gets_its_id_and_first_entries_from_the_others() {
 }
 
 #[test]
-fn two_empty_members_do_not_outvote_the_last_copy() {
+fn two_wiped_members_do_not_bootstrap_while_the_third_still_has_data() {
     let (cluster, mut members) = cluster_with_last_stopped();
     members.clear();
     let mut wiped_members = [0, 1].map(|index| {

@@ -42,7 +42,7 @@ fn members_on_leftover_volumes_stay_unready_and_do_not_block_the_cluster() {
 }
 
 #[test]
-fn an_operator_clears_a_conflict_by_naming_the_cluster_or_emptying_the_other() {
+fn a_cluster_id_conflict_clears_by_pinning_the_id_or_wiping_the_foreign_member() {
     let mut machines = Machines::with_members(&[0]);
     let cluster_id = ids(&machines.start([0])[0]).0;
     machines.write_members_file(&[0, 1]);
@@ -68,7 +68,7 @@ fn an_operator_clears_a_conflict_by_naming_the_cluster_or_emptying_the_other() {
 }
 
 #[test]
-fn unlisting_a_stray_server_clears_its_conflict() {
+fn removing_a_foreign_member_from_the_members_file_clears_the_cluster_id_conflict() {
     let machines = Machines::with_members(&[0, 1]);
     drop(machines.start([0, 1]));
     let stray_member = MemberProcess::start(machines.command_without_file(2), machines.ports[2]);
@@ -156,7 +156,7 @@ fn a_conflicting_cluster_is_detected_even_without_the_members_file() {
 }
 
 #[test]
-fn a_clone_never_connects_to_the_original_cluster() {
+fn a_member_on_a_copied_data_dir_never_connects_to_the_original_cluster() {
     let mut machines = Machines::with_members(&[0, 1]);
     drop(machines.start([0, 1]));
     copy_dir(&machines.path("n0"), &machines.path("n2"));
@@ -245,7 +245,7 @@ fn a_corrupt_sole_member_exits_and_keeps_its_files() {
 }
 
 #[test]
-fn a_snapshot_with_users_gets_the_root_password() {
+fn the_initial_root_password_is_applied_to_a_restored_snapshot_that_has_users() {
     let machines = Machines::with_members(&[0])
         .with_file("--initial-snapshot-file", "snapshot")
         .with_file("--initial-root-password-file", "password");

@@ -36,7 +36,7 @@ fn with_only_db(intact: &Files, mut db: Vec<u8>) -> Files {
 }
 
 #[test]
-fn a_stale_page_that_fits_into_its_tree_is_not_reported_as_intact() {
+fn a_stale_page_in_a_structurally_valid_database_is_not_reported_as_intact() {
     let mut trials = 0;
     // The first WAL segments of these seeds are purged.
     for seed in seeds().filter(|seed| seed % 4 >= 2) {
@@ -47,14 +47,15 @@ fn a_stale_page_that_fits_into_its_tree_is_not_reported_as_intact() {
                 .flat_map(|old| old.chunks(PAGE).enumerate().skip(2))
                 .collect();
             let expected_hash = hash_rows(new_db);
-            for (number, old) in pages {
+            for (page_id, old) in pages {
                 let mut db = new_db.clone();
-                let Some(page) = db.chunks_mut(PAGE).nth(number).filter(|page| *page != old) else {
+                let Some(page) = db.chunks_mut(PAGE).nth(page_id).filter(|page| *page != old)
+                else {
                     continue;
                 };
                 page.copy_from_slice(old);
                 if hash_rows(&db).is_some_and(|hash| Some(hash) != expected_hash) {
-                    let case = format!("seed {seed}, commit {commit}, page {number}");
+                    let case = format!("seed {seed}, commit {commit}, page {page_id}");
                     let revision = verified_revision(&with_only_db(&intact, db), &model, &case);
                     assert!(
                         revision.is_none_or(|revision| revision == model.committed_revision),

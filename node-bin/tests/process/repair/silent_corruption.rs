@@ -43,7 +43,7 @@ fn flip(leaf: &mut [u8], text: &str, offset: usize, bits: u8) {
 }
 
 #[test]
-fn a_changed_role_index_or_bucket_is_not_reported_as_intact() {
+fn repair_detects_bit_flips_in_a_role_the_consistent_index_or_a_bucket_name() {
     // These seeds retain the entire WAL. The database must have a role.
     let mut directories = (0..).step_by(4).map(generate_files);
     let found = directories.find(|(_, model)| {

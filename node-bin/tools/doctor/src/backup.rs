@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_decides_if_the_members_differ() {
+    fn the_backup_hash_is_compared_with_the_hash_of_a_majority_of_members() {
         let local = KeyValueHash {
             hash: 1,
             revision: 9,

@@ -61,14 +61,18 @@ impl EndpointRow {
         let json = message::json(R::PATH, &response.encode_to_vec(), false).unwrap_or_default();
         let endpoint = message::quoted_json(endpoint);
         // All response types have the same header, so an otherwise empty `AlarmResponse` can be used to format it.
-        let header = AlarmResponse {
+        let header_only_response = AlarmResponse {
             header: *R::header(&mut response),
             alarms: Vec::new(),
         };
-        let header = message::fields(AlarmRequest::PATH, &header.encode_to_vec(), cx.is_hex);
+        let header_fields = message::fields(
+            AlarmRequest::PATH,
+            &header_only_response.encode_to_vec(),
+            cx.is_hex,
+        );
         EndpointRow {
             json: format!("{{\"Endpoint\":{endpoint},\"{name}\":{json}}}"),
-            fields: header.unwrap_or_default() + &fields(lines),
+            fields: header_fields.unwrap_or_default() + &fields(lines),
             cells: to_strings(cells),
         }
     }

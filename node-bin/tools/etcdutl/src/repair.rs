@@ -141,7 +141,7 @@ impl Repair {
         let Some(mut best) = best? else {
             print(&report::format_without_state(&evidence));
             return Err(
-                match !self.salvage && evidence.bases.iter().any(Base::may_have_keys) {
+                match !self.salvage && evidence.base_states.iter().any(Base::may_have_keys) {
                     true => RepairError::Unverified,
                     false => RepairError::NothingRecoverable,
                 },

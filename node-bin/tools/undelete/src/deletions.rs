@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_series_includes_only_single_key_deletions_of_keys_written_before_it() {
+    fn only_single_key_deletions_of_preexisting_keys_are_grouped_into_a_series() {
         let mut history = Deletions::default();
         history.delete_at((10..500).step_by(10).chain([25, 25, 900, 901]));
         history.add_event(EventType::Put, "young", 3, 0);
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_that_ends_with_a_series_is_listed_last() {
+    fn range_deletes_followed_by_single_key_deletes_are_listed_last_as_one_burst() {
         for last in [46, 47] {
             let mut history = Deletions::default();
             history.delete_at((35..=44).flat_map(|revision| [revision; 3]));
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_includes_its_final_step_and_is_listed_last() {
+    fn consecutive_deletions_are_listed_as_one_burst_after_their_final_deletion() {
         for keys in [3_u8, 10, 11, 30] {
             let mut history = Deletions::default();
             let last = 12 + i64::from(keys);
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn later_deletions_do_not_hide_the_largest() {
+    fn the_largest_deletions_are_listed_despite_many_later_small_ones() {
         let mut history = Deletions::default();
         history.delete_at(
             [5, 5, 5, 6, 6]
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_deletion_does_not_hide_the_revision_with_the_final_values() {
+    fn a_burst_is_also_listed_without_a_deletion_that_precedes_its_keys_last_writes() {
         for is_new in [true, false] {
             let mut history = Deletions::default();
             history.delete_at([3]);

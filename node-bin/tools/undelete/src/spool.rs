@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_spool_keeps_its_records() {
+    fn a_full_spool_rejects_a_new_record_and_keeps_the_existing_ones() {
         let record = |value: &'static str| KeyValue {
             value: value.into(),
             ..KeyValue::default()

@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn only_values_from_before_the_command_are_overwritten() {
+    fn overwrite_skips_keys_modified_after_undelete_started() {
         let old = record("k", "old", 0, 2);
         for (current, without_overwrite, with_overwrite) in [
             (None, Create, Create),
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn only_objects_that_were_marked_since_are_overwritten_by_default() {
+    fn only_objects_that_became_terminating_are_overwritten_by_default() {
         const ACTIVE: &str = r#"{"metadata":{}}"#;
         const UPDATED: &str = r#"{"metadata":{"generation":2}}"#;
         const MARKED: &str = r#"{"metadata":{"deletionTimestamp":"1"}}"#;
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_ends_in_the_id_of_its_lease() {
+    fn a_lock_key_is_recognized_by_its_lease_id_suffix() {
         for (key, lease, expected) in [
             ("job/694d77aa9e38260f", 0x694d_77aa_9e38_260f, true),
             ("job-094d77aa9e38260f", 0x094d_77aa_9e38_260f, true),

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn only_equal_indexes_are_compared_and_only_equal_hashes_outvote() {
+    fn hashes_are_compared_at_equal_indexes_and_only_an_agreeing_majority_outvotes() {
         assert_eq!(compare_with_peers(&[&[(7, 3)]]), None);
         let agreement = |others| compare_with_peers(others).unwrap().agreement();
         assert_eq!(
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_is_down_changes_no_result() {
+    fn a_member_going_down_does_not_change_the_hash_comparison_result() {
         let last = compare_with_peers(&[&[(9, 2)], &[(9, 3)]]).unwrap();
         let supersedes = |others| compare_with_peers(others).unwrap().supersedes(&last);
         assert!(!supersedes(&[&[], &[(9, 3)]]));

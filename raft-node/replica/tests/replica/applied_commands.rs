@@ -151,7 +151,7 @@ async fn the_diverged_member_is_identified() {
 }
 
 #[tokio::test]
-async fn a_diverged_state_is_saved_and_protects_backups_across_a_restart() {
+async fn a_diverged_state_is_saved_and_cannot_overwrite_a_backup_even_after_a_restart() {
     let root = tempfile::tempdir().unwrap();
     let urls = crate::addresses::urls("http", 3);
     let start = |id: u64| {
@@ -272,7 +272,7 @@ impl Persistent for AutoCommit {
 }
 
 #[tokio::test]
-async fn commands_that_a_state_has_committed_by_itself_are_not_applied_again() {
+async fn commands_that_the_state_machine_auto_committed_are_not_reapplied() {
     let durable = Arc::<Mutex<DurableData>>::default();
     let shared_durable = durable.clone();
     let mut cluster =

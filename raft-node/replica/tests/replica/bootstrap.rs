@@ -155,7 +155,7 @@ async fn a_cluster_restored_from_a_backup_retains_its_tokens() {
 }
 
 #[tokio::test]
-async fn the_survivor_with_the_newest_log_recovers_and_old_members_are_rejected() {
+async fn quorum_loss_recovery_needs_the_newest_log_and_rejects_old_members() {
     let root = tempfile::tempdir().unwrap();
     let members = urls("http", 5);
     let old_member = |id| builder(id, root.path()).bootstrap(members.clone());

@@ -219,7 +219,7 @@ async fn rebuild_first_member(root: &Path, members: &[(u64, String)]) -> Vec<Rep
 }
 
 #[tokio::test]
-async fn a_leftover_member_does_not_stop_a_sole_member_that_has_data() {
+async fn a_rebuilt_single_member_with_data_ignores_a_leaderless_old_member() {
     let root = tempfile::tempdir().unwrap();
     let members = urls("http", 2);
     let others = rebuild_first_member(root.path(), &members).await;
@@ -232,7 +232,7 @@ async fn a_leftover_member_does_not_stop_a_sole_member_that_has_data() {
 }
 
 #[tokio::test]
-async fn the_leader_of_an_older_cluster_stops_a_sole_member_that_has_data() {
+async fn a_rebuilt_single_member_shuts_down_if_its_old_cluster_has_a_leader() {
     let root = tempfile::tempdir().unwrap();
     let members = urls("http", 3);
     let others = rebuild_first_member(root.path(), &members).await;

@@ -16,7 +16,7 @@ use crate::{
 };
 
 #[tokio::test]
-async fn an_existing_database_grows_into_a_cluster_and_is_backed_up_recovered_and_adopted() {
+async fn an_existing_database_can_seed_a_cluster_and_be_backed_up_and_recovered() {
     let root = tempfile::tempdir().unwrap();
     let members = urls("http", 2);
     let path = |name: &str| root.path().join(name);

@@ -95,7 +95,8 @@ async fn a_slow_snapshot_causes_only_transient_errors() {
         }
     })
     .await;
-    // A member of this cluster would fail requests with this error only after a minute.
+    // Check this error directly, because a member of this cluster would take a minute to start failing requests with
+    // it.
     assert!(Error::from(ErrorKind::Unwell(Fault::Stuck)).is_transient());
     let error = replica.read(|_| ()).await.unwrap_err();
     assert!(error.is_transient(), "{error}");

@@ -155,7 +155,7 @@ async fn commands_continue_while_a_view_is_written_for_a_snapshot_backup_or_new_
 }
 
 #[tokio::test]
-async fn snapshots_without_a_view_are_staggered_and_the_leader_transfers_leadership() {
+async fn blocking_snapshots_are_staggered_and_never_written_by_the_leader() {
     let (cluster, fixture) = cluster(3, false).await;
     let replicas = Vec::from_iter((1..=3).map(|id| cluster.replica(id)));
     fixture.replicas.lock().unwrap().clone_from(&replicas);

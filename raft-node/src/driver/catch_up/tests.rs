@@ -341,7 +341,7 @@ fn entries_are_retained_as_long_as_the_follower_advances() {
 }
 
 #[test]
-fn a_large_snapshot_gets_more_space_and_more_time_to_install() {
+fn the_log_is_retained_longer_for_a_follower_installing_a_large_snapshot() {
     const IMAGE_BYTES: u64 = 200 * INSTALL_BYTES_PER_SECOND;
     for catches_up_first in [false, true] {
         let mut leader = Leader::sending_snapshot(IMAGE_BYTES);
@@ -429,7 +429,7 @@ fn a_leader_that_is_elected_again_continues_its_snapshot_if_the_transport_can() 
 }
 
 #[test]
-fn a_follower_that_is_catching_up_gets_a_snapshot_only_if_that_saves_enough() {
+fn the_wal_catch_up_limit_scales_with_the_snapshot_size() {
     const SNAPSHOT_BYTES: u64 = 3 * MIN_CATCH_UP_BYTES;
     for (image_bytes, while_advancing, after_snapshot) in [
         (SNAPSHOT_BYTES, SNAPSHOT_BYTES, 4 * SNAPSHOT_BYTES),

@@ -25,7 +25,7 @@ fn with_refusing_leader(mut harness: Harness) -> Harness {
 }
 
 #[test]
-fn a_false_suspicion_only_delays_requests_and_resends_no_proposal() {
+fn wrongly_suspecting_a_leader_crash_only_delays_requests_and_resends_no_proposal() {
     let mut harness = Harness::new(3);
     harness.receive(message_from(2, MessageType::Heartbeat, 2));
     harness.driver.read(harness.now, 7);
@@ -95,7 +95,7 @@ fn an_ordinary_candidate_still_waits_for_the_election_timeout() {
 }
 
 #[test]
-fn the_suspected_leader_is_reported_until_the_election_timeout() {
+fn status_shows_a_leader_that_refuses_connections_until_the_election_timeout() {
     let mut harness = with_refusing_leader(Harness::new(3));
     for _ in 0..9 {
         harness.tick();
@@ -123,7 +123,7 @@ fn the_campaign_waits_until_the_log_is_durable() {
 }
 
 #[test]
-fn suspicions_back_off_while_connections_keep_being_refused() {
+fn early_elections_back_off_while_the_leader_keeps_refusing_connections() {
     let mut harness = Harness::new(3);
     let mut suspicion_ticks = Vec::new();
     for tick in (0..100).chain([120]) {
@@ -263,7 +263,7 @@ fn a_crashed_leader_is_replaced_in_one_term_before_the_election_timeout() {
 }
 
 #[test]
-fn a_suspecting_minority_changes_no_term_and_fails_no_proposal() {
+fn a_minority_that_suspects_a_leader_crash_changes_no_term_and_fails_no_proposal() {
     for seed in SEEDS {
         let (mut cluster, followers) = Cluster::new(seed);
         let mut proposal_count = 0;
@@ -326,7 +326,7 @@ fn the_winner_of_an_early_election_always_knows_that_it_was_early() {
 }
 
 #[test]
-fn the_winner_keeps_serving_and_postpones_a_transfer_for_an_election_timeout() {
+fn an_early_elected_leader_serves_but_delays_transfers_for_an_election_timeout() {
     let mut harness = with_refusing_leader(Harness::new(3)).become_leader();
     harness.driver.transfer_leadership(MemberId(3)).unwrap();
     for _ in 0..10 {

@@ -100,7 +100,7 @@ fn a_proposal_to_a_leader_that_ignores_fences_waits_for_the_request_timeout() {
 }
 
 #[test]
-fn a_follower_that_has_seen_an_announcement_waits_for_the_request_timeout() {
+fn a_fenced_proposal_waits_for_the_request_timeout_once_a_transfer_is_announced() {
     let mut follower = Harness::new(3);
     follow(&mut follower, 2, TERM, 1);
     let fence = forward(&mut follower, 1);
@@ -109,7 +109,7 @@ fn a_follower_that_has_seen_an_announcement_waits_for_the_request_timeout() {
 }
 
 #[test]
-fn a_late_announcement_lifts_the_fence_unless_the_proposal_has_failed() {
+fn a_late_transfer_announcement_lifts_the_fence_unless_the_proposal_has_failed() {
     let mut follower = Harness::new(3);
     follow(&mut follower, 2, TERM, 1);
     let fence = forward(&mut follower, 1);
@@ -239,7 +239,7 @@ fn a_fenced_proposal_waits_for_a_slow_response_until_the_request_timeout() {
 }
 
 #[test]
-fn a_failed_transfer_appends_a_fenced_proposal() {
+fn a_fenced_proposal_is_appended_after_a_failed_leadership_transfer() {
     let mut leader = transferring_leader();
     leader.receive(fenced_proposal(FENCE));
     for _ in 0..10 {

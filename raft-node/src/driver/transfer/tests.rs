@@ -50,7 +50,7 @@ fn vote_for_successor(harness: &mut Harness) {
 }
 
 #[test]
-fn proposals_sent_before_the_announcement_reach_the_successor() {
+fn proposals_sent_before_a_transfer_is_announced_reach_the_new_leader() {
     let mut harness = transferring_leader(false);
     harness.receive(announcement(2, T::HeartbeatResponse));
     harness.receive(forwarded_proposal("a"));
@@ -74,7 +74,7 @@ fn a_follower_that_does_not_respond_delays_the_transfer_only_briefly() {
 }
 
 #[test]
-fn an_unacknowledged_announcement_is_repeated() {
+fn an_unacknowledged_transfer_announcement_is_resent() {
     let mut harness = transferring_leader(false);
     harness.receive(announcement(2, T::HeartbeatResponse));
     harness.take_sent(T::Heartbeat);
@@ -85,7 +85,7 @@ fn an_unacknowledged_announcement_is_repeated() {
 }
 
 #[test]
-fn changing_the_target_appends_nothing_while_the_old_target_may_campaign() {
+fn changing_the_transferee_appends_nothing_while_the_old_one_may_campaign() {
     let mut harness = transferring_leader(true);
     harness.receive(forwarded_proposal("a"));
     harness.echoes_announcements = false;
@@ -96,7 +96,7 @@ fn changing_the_target_appends_nothing_while_the_old_target_may_campaign() {
 }
 
 #[test]
-fn late_proposals_are_forwarded_to_the_new_leader() {
+fn proposals_received_during_a_transfer_are_forwarded_to_the_new_leader() {
     let mut harness = transferring_leader(true);
     harness.receive(forwarded_proposal("a"));
     vote_for_successor(&mut harness);
@@ -111,7 +111,7 @@ fn late_proposals_are_forwarded_to_the_new_leader() {
 }
 
 #[test]
-fn a_failed_transfer_appends_the_held_proposals() {
+fn held_proposals_are_appended_after_a_failed_leadership_transfer() {
     let mut harness = transferring_leader(true);
     harness.receive(forwarded_proposal("a"));
     for _ in 0..10 {
@@ -195,7 +195,7 @@ fn a_follower_queues_proposals_until_the_transfer_succeeds_or_times_out() {
 }
 
 #[test]
-fn a_new_leader_is_expected_for_one_election_timeout() {
+fn after_a_transfer_vote_a_new_leader_is_expected_for_one_election_timeout() {
     let mut follower = Harness::new(3);
     assert!(!follower.driver.expects_leader());
     follower.receive(announcement(3, T::Heartbeat));

@@ -106,7 +106,7 @@ fn membership_changes_survive_faults() {
 }
 
 #[test]
-fn members_catch_up_across_several_changes_without_a_snapshot() {
+fn members_catch_up_across_several_conf_changes_without_a_snapshot() {
     let scenario = Scenario {
         members: 5,
         conf_change: 100,
@@ -122,7 +122,7 @@ fn members_catch_up_across_several_changes_without_a_snapshot() {
 }
 
 #[test]
-fn late_proposals_are_not_committed_after_they_have_failed() {
+fn delayed_proposals_are_never_committed_after_being_reported_as_failed() {
     let scenario = Scenario {
         late_proposal: 200,
         transfer: 2,

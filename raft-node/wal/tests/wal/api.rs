@@ -389,7 +389,7 @@ fn a_log_is_created_inside_a_mount_point_or_a_linked_directory() {
 /// On NFS, flock is a record lock too, and the two kinds exclude each other.
 #[cfg(target_os = "linux")]
 #[test]
-fn a_segment_is_locked_with_a_record_lock_and_not_with_flock() {
+fn a_segment_is_locked_with_fcntl_and_not_with_flock() {
     use rustix::fs::{FlockOperation::NonBlockingLockExclusive, fcntl_lock, flock};
     let temp_dir = tempfile::tempdir().expect("tempdir");
     let _wal =

@@ -370,7 +370,7 @@ fn a_large_segment_is_scanned_in_steps() {
 }
 
 #[test]
-fn too_large_is_detected_from_segment_sizes_without_a_scan() {
+fn an_oversized_read_is_rejected_from_segment_sizes_without_a_scan() {
     let mut member = Member::new(0, 0, false);
     member.append(0, 20, 1 << 20, 0);
     let mut query = member.query(Start::after(1));

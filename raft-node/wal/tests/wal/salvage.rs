@@ -74,7 +74,7 @@ fn a_commit_after_a_hole_does_not_commit_an_entry_before_it() {
 }
 
 #[test]
-fn entries_that_a_snapshot_has_replaced_are_not_committed_by_it() {
+fn salvage_does_not_treat_entries_replaced_by_a_snapshot_as_committed() {
     for index in [2, 3, 9] {
         let write = |wal: &mut Wal| {
             let entries = [1, 2, 3].map(|index| entry(2, index, "old"));
@@ -87,7 +87,7 @@ fn entries_that_a_snapshot_has_replaced_are_not_committed_by_it() {
 }
 
 #[test]
-fn a_membership_change_commits_the_one_before_it() {
+fn salvage_infers_from_a_conf_change_that_the_previous_one_is_committed() {
     let change = |index| Entry {
         entry_type: EntryType::ConfChange as i32,
         ..entry(

@@ -37,14 +37,14 @@ fn disk_with_abandoned_record() -> FaultDisk {
 }
 
 #[test]
-fn an_abandoned_snapshot_record_is_not_used() {
+fn a_snapshot_record_that_lost_its_hard_state_is_not_used() {
     let disk = disk_with_abandoned_record();
     let usable = wal::snapshots(&disk, dir()).expect("snapshots");
     assert_eq!(usable, [snapshot(0, 0)]);
 }
 
 #[test]
-fn an_abandoned_record_is_used_if_the_log_cannot_be_replayed_without_it() {
+fn a_snapshot_record_that_lost_its_hard_state_is_used_if_replay_needs_it() {
     let disk = disk_with_abandoned_record();
     disk.remove(&dir().join(FIRST_SEGMENT)).expect("remove");
     let usable = wal::snapshots(&disk, dir()).expect("snapshots");

@@ -115,7 +115,7 @@ fn bytes_written() -> u64 {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn startup_writes_little_and_zero_filling_tracks_appends() {
+fn opening_writes_few_bytes_and_zero_filling_is_proportional_to_appends() {
     let temp_dir = tempfile::tempdir().expect("tempdir");
     let disk = std::sync::Arc::new(raft_node_wal::disk::RealDisk);
     let dir = temp_dir.path();
@@ -138,7 +138,7 @@ fn startup_writes_little_and_zero_filling_tracks_appends() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn large_syncs_are_not_zero_filled_but_later_small_ones_are() {
+fn zero_filling_stops_for_large_writes_and_resumes_for_small_ones() {
     let temp_dir = tempfile::tempdir().expect("tempdir");
     let disk = std::sync::Arc::new(raft_node_wal::disk::RealDisk);
     let mut wal =
@@ -167,7 +167,7 @@ fn large_syncs_are_not_zero_filled_but_later_small_ones_are() {
 }
 
 #[test]
-fn large_syncs_get_a_preallocated_next_segment_without_zeros() {
+fn the_next_segment_is_preallocated_but_not_zero_filled_when_writes_are_large() {
     let (fault_disk, disk) = memory_disk();
     let options = WalOptions {
         prepare: Prepare::Background,

@@ -142,7 +142,7 @@ fn without_tags(mut content: &[u8], has_marks: bool) -> (Vec<u8>, usize) {
 }
 
 #[test]
-fn unmarked_records_are_salvaged_after_a_hole_below_the_applied_index() {
+fn records_without_sync_marks_are_salvaged_after_a_hole_below_the_applied_index() {
     let (disk, shared_disk) = memory_disk();
     drop(synced_log(&shared_disk, 40));
     let node_bin_wal = disk.content(&first_segment()).expect("content");
@@ -174,7 +174,7 @@ fn has_hole(result: Result<Replay, WalError>) -> bool {
 }
 
 #[test]
-fn untagged_marks_are_honored_only_in_a_log_that_uses_them() {
+fn legacy_sync_marks_are_trusted_only_in_a_log_that_uses_them() {
     for shift in 0..8 {
         let (etcd_wal, last) = untagged_log(false, shift);
         for torn in torn_variants(&etcd_wal, last) {
@@ -190,7 +190,7 @@ fn untagged_marks_are_honored_only_in_a_log_that_uses_them() {
 }
 
 #[test]
-fn an_untagged_log_continues_in_a_new_tagged_segment() {
+fn a_log_without_tagged_sync_marks_continues_in_a_new_segment_with_them() {
     for has_marks in [false, true] {
         let disk = disk_with_segment(&untagged_log(has_marks, 0).0);
         let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_rule_decides_when_the_earlier_ones_tie() {
+    fn each_rfc_6724_address_rule_breaks_ties_of_the_earlier_rules() {
         let preference =
             |(from, to): (&str, &str)| Preference::new(from.parse().unwrap(), to.parse().unwrap());
         let v4 = ("10.0.0.1", "10.0.0.2");

@@ -68,7 +68,7 @@ mod tests {
     use super::{Source::*, *};
 
     #[test]
-    fn the_hosts_line_orders_the_sources() {
+    fn the_nsswitch_hosts_line_sets_the_lookup_order() {
         for (file, expected) in [
             ("", &[Files, Dns][..]),
             ("passwd: files\nhosts:\tdns\tfiles", &[Dns, Files]),

@@ -62,7 +62,7 @@ pub(crate) struct Case {
     /// The message that must reach raft.
     pub delivered: Option<Message>,
     /// The member that must be a remote afterwards.
-    pub introduced: Option<u64>,
+    pub expected_remote: Option<u64>,
 }
 
 /// The expected body of a response.
@@ -100,7 +100,7 @@ pub(crate) fn case(
         expected_headers: vec![PLAIN, NOSNIFF],
         header_names: None,
         delivered: None,
-        introduced: None,
+        expected_remote: None,
     }
 }
 
@@ -162,8 +162,8 @@ impl Case {
         self
     }
 
-    pub(crate) fn introduces(mut self, id: u64) -> Self {
-        self.introduced = Some(id);
+    pub(crate) fn adds_remote(mut self, id: u64) -> Self {
+        self.expected_remote = Some(id);
         self
     }
 

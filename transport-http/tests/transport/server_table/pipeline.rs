@@ -116,7 +116,7 @@ fn delivered_cases(urls: &str) -> Vec<Case> {
         delivered("a sender with URLs")
             .header("X-Server-From", "72")
             .header("X-PeerURLs", urls)
-            .introduces(0x72),
+            .adds_remote(0x72),
         delivered("sender without URLs").header("X-Server-From", "77"),
         delivered("URLs that are none")
             .header("X-Server-From", "77")

@@ -141,6 +141,6 @@ fn delivered_cases(urls: &str) -> Vec<Case> {
         delivered("a sender with URLs", 8)
             .header("X-Server-From", "73")
             .header("X-PeerURLs", urls)
-            .introduces(0x73),
+            .adds_remote(0x73),
     ]
 }

@@ -113,7 +113,7 @@ fn rejected_for_sender_or_receiver(urls: &str) -> Vec<Case> {
         unknown_sender("unknown sender", 0x1234),
         unknown_sender("unknown sender that can be answered", 0x71)
             .header("X-PeerURLs", urls)
-            .introduces(0x71),
+            .adds_remote(0x71),
         misaddressed("meant for another", "message").header("X-Raft-To", "1"),
         misaddressed("meant for nobody", "msgapp"),
         misaddressed("our id padded", "message").header("X-Raft-To", format!("0{LOCAL:x}")),

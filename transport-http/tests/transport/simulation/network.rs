@@ -24,7 +24,8 @@ use turmoil::net::{TcpListener, TcpStream};
 use super::{MEMBERS, message::Id};
 
 pub(crate) const PORT: u16 = 2380;
-/// The number of bytes that a socket accepts per write, assigned round-robin: everything, one segment, or a few lines.
+/// The maximum number of bytes that a socket accepts per write: unlimited, one TCP segment, or a small fraction of one.
+/// The limits are assigned to connections round-robin.
 const WRITE_LIMITS: [usize; 3] = [usize::MAX, 1460, 200];
 
 pub(crate) fn host(id: Id) -> String {

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_and_too_few_reports_are_caught() {
+    fn duplicate_missing_and_mismatched_snapshot_reports_are_caught() {
         let reported_twice = count_violations(|ledger, _| {
             ledger.record_report(0, 1, 2, 1, false);
             ledger.record_report(0, 1, 2, 1, false);

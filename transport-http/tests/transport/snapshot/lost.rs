@@ -4,7 +4,7 @@ use super::*;
 use crate::common::raw::fake_peer;
 
 #[tokio::test]
-async fn a_snapshot_message_to_an_unknown_member_is_reported() {
+async fn a_snapshot_message_to_an_unknown_member_is_reported_as_failed() {
     let mut a = Member::start(1).await;
     a.transport.send(vec![snapshot(1, 9, 7)]);
     a.expect_snapshot_report(9, SnapshotStatus::Failure).await;

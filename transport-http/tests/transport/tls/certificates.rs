@@ -10,7 +10,7 @@ use transport_http::{
     tls::{Tls, TlsAcceptor, TlsConnector, TlsSettings},
 };
 
-use super::forms::{self, Form, REVOKED};
+use super::forms::{self, CertificateCase, REVOKED};
 use crate::common::TIMEOUT;
 
 fn load(settings: TlsSettings) -> Tls {
@@ -36,9 +36,9 @@ async fn handshake(
 async fn accepts_the_same_certificates_as_etcd() {
     let authority = Authority::new("usual");
     let files = TlsFiles::new(&authority, LEAF);
-    let forms = forms::all();
+    let cases = forms::all();
     let default_ca_pem = std::fs::read_to_string(files.path("ca.pem")).unwrap();
-    let trusted_pem: String = forms.iter().map(|form| &form.trusted[..]).collect();
+    let trusted_pem: String = cases.iter().map(|case| &case.trusted[..]).collect();
     let client_settings = TlsSettings {
         trusted_ca_file: Some(files.write("all.pem", default_ca_pem + &trusted_pem)),
         ..files.settings()
@@ -59,25 +59,25 @@ async fn accepts_the_same_certificates_as_etcd() {
     let [client, peer_port, client_port, non_verifying] =
         [client_settings, peer_port, client_port, non_verifying].map(load);
     let mut mismatches = Vec::new();
-    for form in &forms {
-        let Form { name, .. } = form;
+    for case in &cases {
+        let CertificateCase { name, .. } = case;
         let presenter = TlsSettings {
-            cert_file: Some(files.write("form.pem", &form.chain)),
-            key_file: Some(files.write("form-key.pem", &form.key)),
+            cert_file: Some(files.write("form.pem", &case.chain)),
+            key_file: Some(files.write("form-key.pem", &case.key)),
             ..files.settings()
         };
         let presenter = Tls::load_with(presenter, &SharedRecorder::default(), None);
         let presenter = presenter.unwrap_or_else(|error| panic!("{name}: {error}"));
         let (_, result) = handshake(&presenter, &peer_port).await;
-        if result.is_ok() != form.accepted_from_member {
+        if result.is_ok() != case.accepted_from_member {
             mismatches.push(format!("from a member, {name}: {:?}", result.err()));
         }
         let (_, result) = handshake(&presenter, &client_port).await;
-        if result.is_ok() != form.accepted_from_client {
+        if result.is_ok() != case.accepted_from_client {
             mismatches.push(format!("from a client, {name}: {:?}", result.err()));
         }
         let (result, _) = handshake(&client, &presenter).await;
-        if result.is_ok() != form.accepted_from_server {
+        if result.is_ok() != case.accepted_from_server {
             mismatches.push(format!("from a server, {name}: {:?}", result.err()));
         }
         if let Err(error) = handshake(&non_verifying, &presenter).await.0 {

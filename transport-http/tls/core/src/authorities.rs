@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unparsable_authority_does_not_affect_the_others() {
+    fn an_unparsable_ca_certificate_does_not_affect_the_others() {
         let mut params = authority();
         let key = KeyPair::generate().unwrap();
         let parsable_cert = params.self_signed(&key).unwrap().der().clone();
@@ -220,7 +220,7 @@ mod tests {
 
     /// Found by `cargo xtask compare certificates`. Go's search loops until it reaches its limit.
     #[test]
-    fn same_key_intermediates_can_exhaust_the_search_before_the_root() {
+    fn intermediates_with_the_same_key_can_exhaust_the_chain_search_limit() {
         let key = KeyPair::generate().unwrap();
         let root_key = KeyPair::generate().unwrap();
         let mut root = authority();

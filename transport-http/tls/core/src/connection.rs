@@ -202,13 +202,13 @@ impl Tls {
         let hint = "the peer connected with http, but this member's peer URL uses https";
         let lazy_acceptor = LazyConfigAcceptor::new(server::Acceptor::default(), io);
         let start_handshake = run_handshake(lazy_acceptor, hint).await?;
-        Introduction::add(|introduction| {
+        Introduction::add(|identity| {
             let name = start_handshake
                 .client_hello()
                 .server_name()
                 .unwrap_or_default()
                 .to_owned();
-            introduction.server_name = name;
+            identity.server_name = name;
         });
         let stream = run_handshake(start_handshake.into_stream(config), hint).await?;
         let certificates = stream.get_ref().1.peer_certificates();
@@ -218,7 +218,7 @@ impl Tls {
         };
         let origin = match &names {
             Some(names) if !self.settings().skip_client_san_verification => {
-                self.origins().check(names, remote).await?
+                self.san_checker().check(names, remote).await?
             }
             _ => None,
         };

@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn all_lists_in_a_file_apply() {
+    fn every_crl_in_a_file_is_applied() {
         let first = list(&[0x8001, 9, 3]);
         let second = list(&[5]);
         let der = [&first.der()[..], second.der(), list(&[]).der(), b"\n"].concat();

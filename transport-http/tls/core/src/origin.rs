@@ -27,7 +27,7 @@ const LOOKUPS_MAX: usize = 8;
 type ReverseLookup = dyn Fn(IpAddr) -> BoxFuture<'static, io::Result<Vec<String>>> + Send + Sync;
 
 /// Compares the address of a connection with the names in its certificate.
-pub(super) struct OriginChecker {
+pub(super) struct SanChecker {
     forward: Resolver,
     reverse: Box<ReverseLookup>,
     /// The origins that DNS has confirmed. Each lasts as long as a connection from it is open.
@@ -41,10 +41,10 @@ pub(super) struct Origin {
     names: Vec<String>,
 }
 
-impl OriginChecker {
+impl SanChecker {
     /// Creates a checker that follows the system's name resolution settings.
-    pub(super) fn system() -> OriginChecker {
-        OriginChecker {
+    pub(super) fn system() -> SanChecker {
+        SanChecker {
             forward: Resolver::default(),
             reverse: Box::new(|address| Box::pin(reverse_lookup(address))),
             confirmed: Mutex::default(),
@@ -219,7 +219,7 @@ mod tests {
             "m8.example" => Ok(vec!["10.0.0.8".parse().unwrap()]),
             _ => Err(io::Error::other("no such host")),
         });
-        let checker = OriginChecker {
+        let checker = SanChecker {
             forward,
             reverse: Box::new(move |_| {
                 let names = reverse.iter().map(ToString::to_string);
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_matching_address_or_name_is_enough() {
+    async fn one_san_that_matches_the_client_address_is_enough() {
         for (ips, dns, reverse) in [
             (&[][..], &[][..], &[][..]),
             (&["10.0.0.1", REMOTE], &["elsewhere"], &[]),
@@ -286,7 +286,7 @@ mod tests {
             ..CertificateNames::default()
         };
         let remote = REMOTE.parse().unwrap();
-        let checker = OriginChecker {
+        let checker = SanChecker {
             forward: Resolver::new(move |_| Ok(vec![remote])),
             reverse: Box::new(|_| Box::pin(pending())),
             confirmed: Mutex::default(),
@@ -295,14 +295,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_confirmed_origin_is_cached_only_while_its_connection_is_open() {
+    async fn a_verified_client_address_is_cached_only_while_its_connection_is_open() {
         let names = |name: &str| CertificateNames {
             dns: vec![name.into()],
             ..CertificateNames::default()
         };
         // The name server goes down after its first response.
         let record = Mutex::new(Some(vec!["m7.example.".to_owned()]));
-        let checker = OriginChecker {
+        let checker = SanChecker {
             forward: Resolver::new(|_| Err(io::Error::other("down"))),
             reverse: Box::new(move |_| {
                 let response = record.lock().take();

@@ -13,7 +13,7 @@ use transport_http_net::{HandshakeFailures, internal::Side};
 use super::{
     error::TlsError,
     files::{FileContents, TlsConfigs},
-    origin::OriginChecker,
+    origin::SanChecker,
     revocation::RevocationFile,
     settings::TlsSettings,
     validity::ValidityPeriod,
@@ -51,7 +51,7 @@ struct TlsState {
     mode: Mode,
     crl: Option<Arc<RevocationFile>>,
     loaded: Mutex<LoadedFiles>,
-    origins: OriginChecker,
+    san_checker: SanChecker,
     dial_failures: HandshakeFailures,
 }
 
@@ -163,7 +163,7 @@ impl Tls {
                 checked_at: Instant::now(),
                 is_checking: false,
             }),
-            origins: OriginChecker::system(),
+            san_checker: SanChecker::system(),
             dial_failures: HandshakeFailures::new(recorder.clone(), Side::Dial),
         })))
     }
@@ -196,8 +196,8 @@ impl Tls {
             .validity_periods(self.settings())
     }
 
-    pub(super) fn origins(&self) -> &OriginChecker {
-        &self.0.origins
+    pub(super) fn san_checker(&self) -> &SanChecker {
+        &self.0.san_checker
     }
 
     pub(super) fn dial_failures(&self) -> &HandshakeFailures {
@@ -225,12 +225,12 @@ impl TlsState {
             return false;
         };
         let mut loaded = self.loaded.lock();
-        let is_due = !loaded.is_checking && loaded.checked_at.elapsed() >= interval;
-        if is_due {
+        let is_check_due = !loaded.is_checking && loaded.checked_at.elapsed() >= interval;
+        if is_check_due {
             loaded.is_checking = true;
             loaded.checked_at = Instant::now();
         }
-        is_due
+        is_check_due
     }
 
     /// Reads the files, and uses them if they are valid.

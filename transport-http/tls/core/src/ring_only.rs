@@ -94,14 +94,14 @@ pub(super) fn unsupported(
     key: &AlgorithmBytes<'_>,
     signature: Option<AlgorithmIdentifier>,
 ) -> Option<&'static str> {
-    let is_short = || {
+    let is_modulus_too_short = || {
         let modulus = DerReader(key.bytes).read(SEQUENCE)?.read(INTEGER)?;
         // DER prepends a zero byte to a 2048-bit modulus.
         Some(modulus.0.len() <= 2048 / 8)
     };
     if *key.algorithm == *alg_id::ECDSA_P521 {
         Some("an ECDSA key on P-521")
-    } else if *key.algorithm == *alg_id::RSA_ENCRYPTION && is_short() == Some(true) {
+    } else if *key.algorithm == *alg_id::RSA_ENCRYPTION && is_modulus_too_short() == Some(true) {
         Some("an RSA key of less than 2048 bits")
     } else if key.is_oversized_rsa_key() {
         Some("an RSA key of more than 8192 bits")

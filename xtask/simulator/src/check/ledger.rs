@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn each_ledger_rule_detects_its_violation() {
+    fn duplicate_lost_and_reordered_appends_and_stale_reads_are_detected() {
         let failure = |may_still_apply| {
             Err(Failure {
                 cause: String::new(),

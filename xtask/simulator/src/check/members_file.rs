@@ -111,7 +111,8 @@ pub fn check_bootstraps(history: &History) -> CheckResult {
     for &(at, machine_id, event) in &history.members_file_events {
         let window = Window::before(history, at);
         let is_agreed = |(_, machine_set): (usize, u8)| {
-            // Without faults, a running cluster reaches its wiped members while they listen.
+            // If there are no faults, a running cluster contacts its wiped members while they listen for an existing
+            // cluster, so they must not bootstrap a new one.
             let old_membership = history.membership_at(window.from);
             let is_contacted = old_membership
                 .values()

@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_member_whose_files_were_changed_may_exit() {
+    fn a_member_with_intact_data_must_not_exit() {
         let files = Observation::Files {
             are_old: false,
             by_rollout: false,

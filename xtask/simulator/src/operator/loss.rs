@@ -165,7 +165,7 @@ impl Operator {
         loop {
             if cluster
                 .journal
-                .subscribe_to_cue(BOOTSTRAP_MESSAGE)
+                .subscribe_to_trigger(BOOTSTRAP_MESSAGE)
                 .receive()
                 .await
                 == Some(member)

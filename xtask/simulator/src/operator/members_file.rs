@@ -64,7 +64,7 @@ impl Operator {
     /// not wait.
     pub(super) async fn lose_data_with_members_file(&self, planned_fault: &Strike) {
         let journal = &self.cluster.journal;
-        let cue_member = self.wait_for_cue(planned_fault).await;
+        let triggering_member = self.wait_for_trigger(planned_fault).await;
         let deadline = system::now() + LOSS_WAIT_TIMEOUT;
         for first in planned_fault.first..planned_fault.first + planned_fault.members {
             let mut injected = self.choose_targets(
@@ -72,7 +72,7 @@ impl Operator {
                     first,
                     ..planned_fault.clone()
                 },
-                cue_member,
+                triggering_member,
             );
             let machine = injected.members[0];
             while planned_fault.members == 1 && !survives_loss(&journal.lock().history, machine) {

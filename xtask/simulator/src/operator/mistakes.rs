@@ -31,8 +31,8 @@ impl Operator {
     ) {
         // Wait until the cluster has reached its full size.
         drop(self.next_machine.lock().await);
-        let cue_member = self.wait_for_cue(planned_fault).await;
-        let injected = self.choose_targets(planned_fault, cue_member);
+        let triggering_member = self.wait_for_trigger(planned_fault).await;
+        let injected = self.choose_targets(planned_fault, triggering_member);
         let backup = match injected.fault {
             Fault::Rollout => return self.roll_out(client, &injected).await,
             Fault::Restore => match save_backup(client).await {

@@ -1,7 +1,7 @@
 //! Generates a plan from a seed.
 //!
 //! Each plan uses only a few kinds of faults, but uses them often. This finds a bug that needs two particular faults at
-//! once sooner than using all kinds in every run would. Some plans have a theme: a situation that rarely arises by
+//! once sooner than using all kinds in every run would. Some plans have a scenario: a situation that rarely arises by
 //! chance.
 //!
 //! Three out of four plans have at least five faults, and their clients run until a thousand requests have received a
@@ -17,7 +17,7 @@ mod missed_changes;
 mod mistakes;
 mod refused_connections;
 mod restarts;
-mod themes;
+mod scenarios;
 mod wal;
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
@@ -30,7 +30,7 @@ use super::{
 const RUN_DURATION_MS: u64 = 60_000;
 /// Maximum duration of a fault.
 const MAX_FAULT_MS: u64 = 10_000;
-/// Duration of the fault in the theme that has only one.
+/// Duration of the fault in the scenario that has only one.
 const LONG_FAULT_MS: u64 = 30_000;
 /// After this time, the members of a new cluster are considered healthy.
 const SETTLED_MS: u64 = 11_000;
@@ -40,17 +40,17 @@ const REQUESTS: u32 = 1000;
 const BUCKET_OUTAGE_MS: u64 = 3000;
 const FULL_DISK_FAULTS: [Fault; 2] = [Fault::FullDisk, Fault::UsedQuota];
 
-// Cues: lines that a member logs at the moments when a fault is most dangerous.
-const ELECTION_CUES: [&str; 3] = ["became candidate", "became follower", "became leader"];
-const SNAPSHOT_CUES: [&str; 4] = [
+// Triggers: lines that a member logs at the moments when a fault is most dangerous.
+const ELECTION_TRIGGERS: [&str; 3] = ["became candidate", "became follower", "became leader"];
+const SNAPSHOT_TRIGGERS: [&str; 4] = [
     "sending database snapshot",
     "received and saved database snapshot",
     "applying snapshot",
     "saved snapshot",
 ];
-const MEMBERSHIP_CUES: [&str; 3] = ["added member", "promote member", "removed member"];
+const MEMBERSHIP_TRIGGERS: [&str; 3] = ["added member", "promote member", "removed member"];
 const PARTIAL_WAL_WRITE: &str = "disk: partial write in wal";
-const STORAGE_CUES: [&str; 9] = [
+const STORAGE_TRIGGERS: [&str; 9] = [
     PARTIAL_WAL_WRITE,
     "disk: partial write in snap",
     "starting defragment",
@@ -66,15 +66,15 @@ impl Plan {
     /// Generates the plan for a seed.
     pub fn from_seed(seed: u64) -> Plan {
         let mut builder = PlanBuilder::new(seed);
-        let (_, add_steps) = builder.choose_theme();
+        let (_, add_steps) = builder.choose_scenario();
         let members = add_steps(&mut builder);
         builder.maybe_add_downgrade();
         builder.finish(seed, members)
     }
 
-    /// Returns the name of the theme that [`Plan::from_seed`] chooses for a seed.
-    pub fn theme_name(seed: u64) -> &'static str {
-        PlanBuilder::new(seed).choose_theme().0
+    /// Returns the name of the scenario that [`Plan::from_seed`] chooses for a seed.
+    pub fn scenario_name(seed: u64) -> &'static str {
+        PlanBuilder::new(seed).choose_scenario().0
     }
 
     /// Generates the plan for a seed, with a continuous backup on each member. Half of the plans start with a bucket
@@ -128,7 +128,7 @@ struct PlanBuilder {
     rng: StdRng,
     steps: Vec<Step>,
     log_disk: bool,
-    /// The theme's flags, which override the random ones.
+    /// The scenario's flags, which override the random ones.
     flags: Vec<&'static str>,
 }
 
@@ -287,22 +287,22 @@ impl PlanBuilder {
         volume.filter(|_| self.log_disk)
     }
 
-    /// Adds faults of these kinds. Some of them overlap, and some wait for one of the cues.
-    fn add_faults(&mut self, count: usize, kinds: &[Fault], cues: &[&str]) {
+    /// Adds faults of these kinds. Some of them overlap, and some wait for one of the triggers.
+    fn add_faults(&mut self, count: usize, kinds: &[Fault], triggers: &[&str]) {
         let overlap_probability = self.choose(&[0.0, 0.4, 0.7]);
-        let cue_probability = self.choose(&[0.3, 0.7]);
+        let trigger_probability = self.choose(&[0.3, 0.7]);
         let mut at_ms = self.random_start_ms();
         for _ in 0..count {
             at_ms = match self.rng.random_bool(overlap_probability) {
                 true => at_ms + self.random_duration_ms() / 4,
                 false => self.random_start_ms(),
             };
-            let is_cued = !cues.is_empty() && self.rng.random_bool(cue_probability);
+            let has_trigger = !triggers.is_empty() && self.rng.random_bool(trigger_probability);
             let planned_fault = Strike {
                 fault: self.choose(kinds),
-                cue: is_cued.then(|| {
+                cue: has_trigger.then(|| {
                     (
-                        self.choose(cues).into(),
+                        self.choose(triggers).into(),
                         self.choose(&[0, 0, 0, 2, 20, 300]),
                     )
                 }),
@@ -320,13 +320,13 @@ impl PlanBuilder {
         &mut self,
         cause: Fault,
         first_member: usize,
-        cue: &str,
+        trigger: &str,
         second_fault: Strike,
     ) {
         let at_ms = self.random_start_ms();
         let cause_ms = self.random_duration_ms();
         let second_ms = self.random_duration_ms();
-        let cue = Some((cue.into(), self.choose(&[0, 0, 1, 20])));
+        let cue = Some((trigger.into(), self.choose(&[0, 0, 1, 20])));
         self.add_fault_step(
             at_ms,
             second_ms,

@@ -1,9 +1,9 @@
-//! `cargo xtask bench all [TEXT]`: measures all tables of the performance appendix with one server binary and writes them,
-//! along with the performance page's chart and the README's headline figures.
+//! `cargo xtask bench all [TEXT]`: measures all tables of the performance appendix with one server binary and writes
+//! them, along with the performance page's chart and the README's headline measurements.
 //!
-//! Each benchmark's figures are saved in `target/bench/HASH/`, named after the binary's SHA-256, so a later invocation
-//! measures only what is missing. A benchmark that failed a check keeps its figures, because repeating it until it
-//! passes would publish the luckiest run.
+//! Each benchmark's measurements are saved in `target/bench/HASH/`, named after the binary's SHA-256, so a later
+//! invocation measures only what is missing. A benchmark that failed a check keeps its measurements, because repeating
+//! it until it passes would publish the luckiest run.
 
 use std::{fs, path::Path, thread::available_parallelism};
 
@@ -44,7 +44,7 @@ const BENCHMARKS: [(&str, Layout); 16] = [
 /// These benchmarks run no server. They measure libraries that are built from the working tree.
 const LIBRARY_BENCHMARKS: [&str; 2] = ["bench transport", "bench replica"];
 
-/// The rows of the README's table: the title, followed by the benchmark, case and figure in the appendix.
+/// The rows of the README's table: the title, followed by the benchmark, case and measurement in the appendix.
 #[rustfmt::skip]
 const HEADLINES: [[&str; 4]; 7] = [
     ["CPU usage of three members serving Kubernetes with 1000 nodes (millicores)", "bench kubernetes", "Kubernetes", "CPU usage (millicores)"],
@@ -79,7 +79,7 @@ pub fn bench(filter: &str, binaries: &Binaries) -> Result<()> {
     let mut origin = server_origin(&version, &hash)?;
     println!("{origin}\nTo resume, pass --server {}", server.display());
 
-    let saved_figures = |name: &str| {
+    let saved_measurements = |name: &str| {
         let json = workspace::read(&series.file(name, "json")).ok()?;
         let record = series.result(name)?;
         // Without a commit, the page could not state which sources were measured.
@@ -89,9 +89,9 @@ pub fn bench(filter: &str, binaries: &Binaries) -> Result<()> {
         report::cells(&serde_json::from_str(&json).ok()?)
     };
     for name in selected {
-        if saved_figures(name).is_none() {
+        if saved_measurements(name).is_none() {
             let json = series.file(name, "json");
-            // If this run fails, it must not inherit the figures of a discarded one.
+            // If this run fails, it must not inherit the measurements of a discarded one.
             let _ = fs::remove_file(&json);
             let mut options = vec![Path::new("--json"), json.as_path()];
             if !LIBRARY_BENCHMARKS.contains(&name) {
@@ -102,7 +102,7 @@ pub fn bench(filter: &str, binaries: &Binaries) -> Result<()> {
     }
     if let Some(tables) = names
         .into_iter()
-        .map(saved_figures)
+        .map(saved_measurements)
         .collect::<Option<Vec<_>>>()
     {
         let readme_path = workspace::root().join("README.md");
@@ -180,11 +180,11 @@ fn describe_machine() -> Result<String> {
     ))
 }
 
-/// The table of headline figures, with a column for each server and one for the ratio.
+/// The table of headline measurements, with a column for each server and one for the ratio.
 fn headlines(page: &str) -> Result<String> {
     let mut table = String::from("| Measurement | `node-bin` | etcd | Ratio |\n|---|--:|--:|--:|");
-    for [title, benchmark, case, figure] in HEADLINES {
-        let cell = page::cell(page, [benchmark, case, figure])?;
+    for [title, benchmark, case, measurement] in HEADLINES {
+        let cell = page::cell(page, [benchmark, case, measurement])?;
         let columns = cell.text.replace(" / ", " | ").replace(" = ", " | ");
         table += &format!("\n| {title} | {columns} |");
     }
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_origin_names_the_commit_of_the_binary() {
+    fn the_benchmark_page_takes_the_commit_from_the_server_version_output() {
         let version = "etcd Version: 3.6.18\nGit SHA: node-bin-0.1.3+0123456789-dirty\n";
         let origin = server_origin(version, "abc").unwrap();
         assert!(origin.contains("0.1.3, built from commit `0123456789-dirty`"));

@@ -7,7 +7,7 @@ use anyhow::Result;
 
 use super::{
     clients::Clients,
-    figure::Kind,
+    measurement::Kind,
     report::Report,
     requests::{MANY_CLIENTS, ONE_CLIENT, run_requests},
     rounds::{Binaries, Case, multi_round, run_round},
@@ -56,9 +56,9 @@ pub fn bench(binaries: &Binaries, report: &mut Report) -> Result<()> {
                 wait_backed_up(with_backup)?;
                 baseline_rounds.push(run_round(&mut without_backup, case, None, &clients)?);
             }
-            // Only the rate has a limit. The per-thread figures are published for `bench` alone.
-            for figure in backup_rounds.iter_mut().flatten() {
-                figure.kind = match figure.kind {
+            // Only the rate has a limit. The per-thread measurements are published for `bench` alone.
+            for measurement in backup_rounds.iter_mut().flatten() {
+                measurement.kind = match measurement.kind {
                     Kind::Rate => Kind::Rate,
                     Kind::Cost | Kind::NoisyCost => Kind::Plain,
                     Kind::Plain | Kind::Detail => Kind::Detail,

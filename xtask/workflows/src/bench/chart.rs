@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 
 use super::page;
 
-/// Each bar's title, and its benchmark, case and figure in the appendix.
+/// Each bar's title, and its benchmark, case and measurement in the appendix.
 #[rustfmt::skip]
 const BARS: [(&str, [&str; 3]); 10] = [
     ("Kubernetes with 1000 nodes: CPU usage", ["bench kubernetes", "Kubernetes", "CPU usage (millicores)"]),
@@ -34,7 +34,7 @@ pub fn path() -> PathBuf {
     page::overview_path().with_extension("svg")
 }
 
-/// Renders the chart for the figures in `page` as SVG.
+/// Renders the chart for the measurements in `page` as SVG.
 pub fn draw(page: &str) -> Result<String> {
     let ratio = |(title, name): (&'static str, _)| {
         let ratio = page::cell(page, name)?.ratio();

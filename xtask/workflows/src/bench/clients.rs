@@ -22,8 +22,8 @@ pub struct RunningLoad(BackgroundProcess);
 
 /// The result of a load.
 pub struct LoadResult {
-    /// The figures that the clients reported.
-    pub figures: Value,
+    /// The measurements that the clients reported.
+    pub measurements: Value,
     /// CPU time of the servers.
     pub cpu_seconds: f64,
 }
@@ -43,9 +43,9 @@ impl Clients {
     pub fn run(&self, load: &Value, cpu_seconds: impl Fn() -> Result<f64>) -> Result<LoadResult> {
         let mut running_load = self.start(load)?;
         let cpu_before = cpu_seconds()?;
-        let figures = running_load.wait_for_figures()?;
+        let measurements = running_load.wait_for_measurements()?;
         Ok(LoadResult {
-            figures,
+            measurements,
             cpu_seconds: cpu_seconds()? - cpu_before,
         })
     }
@@ -61,22 +61,22 @@ impl Clients {
 }
 
 impl RunningLoad {
-    /// Stops a load that has no fixed duration, and returns its figures.
+    /// Stops a load that has no fixed duration, and returns its measurements.
     pub fn stop(mut self) -> Result<Value> {
         self.0.write_line("stop")?;
-        self.wait_for_figures()
+        self.wait_for_measurements()
     }
 
-    /// Waits for the measurement to finish, and returns its figures.
-    pub fn wait_for_figures(&mut self) -> Result<Value> {
+    /// Waits for the load to finish, and returns its measurements.
+    pub fn wait_for_measurements(&mut self) -> Result<Value> {
         parse_json(&self.0.read_line_within(LOAD_TIMEOUT)?)
     }
 }
 
 impl LoadResult {
-    /// One of the clients' figures, such as `/event_us/p50`.
-    pub fn figure(&self, path: &str) -> Result<f64> {
-        let figure = self.figures.pointer(path).and_then(Value::as_f64);
-        figure.with_context(|| format!("no {path} in the figures: {}", self.figures))
+    /// One of the clients' measurements, such as `/event_us/p50`.
+    pub fn measurement(&self, path: &str) -> Result<f64> {
+        let value = self.measurements.pointer(path).and_then(Value::as_f64);
+        value.with_context(|| format!("no {path} in the figures: {}", self.measurements))
     }
 }

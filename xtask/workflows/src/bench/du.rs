@@ -10,7 +10,7 @@ use serde_json::Value;
 use tokio::{task::spawn_blocking, time::sleep};
 
 use super::{
-    figure::Kind::Plain,
+    measurement::Kind::Plain,
     median,
     puts::{load, measure_puts_during},
     report::Report,
@@ -76,14 +76,14 @@ pub fn bench(keys: u64, case_filter: &str, binaries: &Binaries, report: &mut Rep
             ]))?;
             let offline_seconds = median_seconds(&server, &["etcdutl", "du", file])?;
             let status_seconds = median_seconds(&server, &["etcdutl", "snapshot", "status", file])?;
-            let figures = vec![
-                Plain.figure("etcdctl du (s)", online_seconds),
-                Plain.figure("p99 put latency without du (ms)", idle_puts.p99_us / 1e3),
-                Plain.figure("p99 put latency during du (ms)", busy_puts.p99_us / 1e3),
-                Plain.figure("etcdutl du (s)", offline_seconds),
-                Plain.figure("etcdutl snapshot status (s)", status_seconds),
+            let measurements = vec![
+                Plain.measurement("etcdctl du (s)", online_seconds),
+                Plain.measurement("p99 put latency without du (ms)", idle_puts.p99_us / 1e3),
+                Plain.measurement("p99 put latency during du (ms)", busy_puts.p99_us / 1e3),
+                Plain.measurement("etcdutl du (s)", offline_seconds),
+                Plain.measurement("etcdutl snapshot status (s)", status_seconds),
             ];
-            report.add(&format!("du, {keys} keys"), &[figures], &[]);
+            report.add(&format!("du, {keys} keys"), &[measurements], &[]);
             report.require(
                 online_seconds <= (keys as f64 / 1e6).max(1.0),
                 "du takes at most 1 s per million keys",

@@ -6,8 +6,8 @@
 use anyhow::{Context, Result};
 
 use super::{
-    figure::Figure,
-    requests::{Concurrency, MANY_CLIENTS, ONE_CLIENT, VALUE_BYTES, standard_figures},
+    measurement::Measurement,
+    requests::{Concurrency, MANY_CLIENTS, ONE_CLIENT, VALUE_BYTES, standard_measurements},
     rounds::{Case, Server, multi_round},
 };
 use crate::{
@@ -39,12 +39,12 @@ pub const CASES: &[Case] = &[
     },
 ];
 
-fn put(server: &Server, concurrency: Concurrency) -> Result<Vec<Figure>> {
+fn put(server: &Server, concurrency: Concurrency) -> Result<Vec<Measurement>> {
     let load = format!("put --val-size {VALUE_BYTES} --key-space-size 100000");
     run(server, &load, concurrency)
 }
 
-fn range(server: &Server, consistency: &str) -> Result<Vec<Figure>> {
+fn range(server: &Server, consistency: &str) -> Result<Vec<Measurement>> {
     let value = [b'v'; VALUE_BYTES];
     block_on(async { Client::lazy(&server.endpoint)?.put(KEY, value).await })?;
     let load = format!("range {KEY} --consistency {consistency}");
@@ -52,7 +52,7 @@ fn range(server: &Server, consistency: &str) -> Result<Vec<Figure>> {
 }
 
 /// Runs the generator, and measures the CPU time of the servers.
-fn run(server: &Server, load: &str, concurrency: Concurrency) -> Result<Vec<Figure>> {
+fn run(server: &Server, load: &str, concurrency: Concurrency) -> Result<Vec<Measurement>> {
     let Concurrency {
         connections,
         clients_per_connection,
@@ -72,7 +72,12 @@ fn run(server: &Server, load: &str, concurrency: Concurrency) -> Result<Vec<Figu
     let cpu_us = (server.cluster_cpu_seconds()? - before) * 1e6 / request_count as f64;
     let [rate, median, p99] =
         parse_report(&report).with_context(|| format!("it reports:\n{report}"))?;
-    Ok(standard_figures([rate, cpu_us, median * 1e6, p99 * 1e6]))
+    Ok(standard_measurements([
+        rate,
+        cpu_us,
+        median * 1e6,
+        p99 * 1e6,
+    ]))
 }
 
 /// Parses the requests per second, and the median and p99 latency in seconds. Returns `None` if any request failed.
@@ -81,12 +86,12 @@ fn parse_report(report: &str) -> Option<[f64; 3]> {
         let (_, rest) = report.split_once(label)?;
         rest.split_whitespace().next()?.parse().ok()
     };
-    let figures = [
+    let values = [
         value_after("Requests/sec:")?,
         value_after("50% in")?,
         value_after("99% in")?,
     ];
-    (!report.contains("Error distribution")).then_some(figures)
+    (!report.contains("Error distribution")).then_some(values)
 }
 
 #[cfg(test)]

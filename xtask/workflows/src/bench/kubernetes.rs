@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use super::{
-    figure::{Figure, Kind::Cost, PEAK_MEMORY},
+    measurement::{Kind::Cost, Measurement, PEAK_MEMORY},
     report::Report,
     rounds::Binaries,
     usage::{cpu_seconds, peak_mb},
@@ -59,14 +59,14 @@ pub fn bench(binaries: &Binaries, report: &mut Report) -> Result<()> {
         ControlPlane::start(&server, "ours")?,
         ControlPlane::start(&baseline.binary, "other")?,
     ];
-    let mut figures = [Vec::new(), Vec::new()];
+    let mut measurements = [Vec::new(), Vec::new()];
     for round in 0..ROUNDS {
         println!("round {} of {ROUNDS}", round + 1);
-        for (control_plane, figures) in control_planes.iter_mut().zip(&mut figures) {
-            figures.push(control_plane.round(round)?);
+        for (control_plane, measurements) in control_planes.iter_mut().zip(&mut measurements) {
+            measurements.push(control_plane.round(round)?);
         }
     }
-    report.add("Kubernetes", &figures[0], &figures[1]);
+    report.add("Kubernetes", &measurements[0], &measurements[1]);
     Ok(())
 }
 
@@ -139,7 +139,7 @@ impl ControlPlane {
         })
     }
 
-    fn round(&mut self, round: usize) -> Result<Vec<Figure>> {
+    fn round(&mut self, round: usize) -> Result<Vec<Measurement>> {
         let cpu = |cluster: &Cluster| cluster.members.iter().map(cpu_seconds).sum::<Result<f64>>();
         let metrics_before = block_on(self.connection.get("/metrics"))?;
         let cpu_before = cpu(&self.cluster)?;
@@ -191,16 +191,16 @@ impl ControlPlane {
             delta("sum") / delta("count") * 1e6
         };
         Ok(vec![
-            Cost.figure("CPU usage (millicores)", cores * 1e3),
-            Cost.figure(
+            Cost.measurement("CPU usage (millicores)", cores * 1e3),
+            Cost.measurement(
                 "mean storage update latency (µs)",
                 mean_us("etcd_request_duration_seconds", "operation=\"update\""),
             ),
-            Cost.figure(
+            Cost.measurement(
                 "mean API server PUT latency (µs)",
                 mean_us("apiserver_request_duration_seconds", "verb=\"PUT\""),
             ),
-            Cost.figure(PEAK_MEMORY, peak_mb(&self.cluster.members)?),
+            Cost.measurement(PEAK_MEMORY, peak_mb(&self.cluster.members)?),
         ])
     }
 }

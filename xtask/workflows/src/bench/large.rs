@@ -23,7 +23,7 @@ use xtask::cluster::Member;
 use super::{
     Container,
     clients::Clients,
-    figure::Kind::Plain,
+    measurement::Kind::Plain,
     median,
     puts::{key_name, load},
     report::Report,
@@ -196,13 +196,13 @@ fn cold_start(cluster: &mut Cluster, report: &mut Report) -> Result<f64> {
         cluster.start(0)?;
         cluster.members[0].wait_healthy(STEP_TIMEOUT)
     })?;
-    let figures = [
+    let measurements = [
         ("file size (GB)", file.metadata()?.len() as f64 / 1e9),
         ("sequential read (s)", read_time),
         ("time (s)", seconds),
         ("peak memory (MB)", peak_mb(&cluster.members)?),
     ];
-    add_figures(report, "cold start", &figures);
+    add_measurements(report, "cold start", &measurements);
     require_at_most(report, "time ÷ sequential read", seconds / read_time, 1.3);
     Ok(read_time)
 }
@@ -221,7 +221,7 @@ fn add_member(
         cluster.members[1].wait_healthy(STEP_TIMEOUT)
     })?;
     let peak = ("peak memory (MB)", peak_mb(&cluster.members)?);
-    add_figures(report, "adding a member", &[("time (s)", seconds), peak]);
+    add_measurements(report, "adding a member", &[("time (s)", seconds), peak]);
     require_at_most(report, "time ÷ sequential read", seconds / read_time, 4.0);
     cluster.members[1].kill();
     cluster.wipe(1)?;
@@ -241,11 +241,11 @@ fn measure_list_pages(client: &Client, keys: u64, report: &mut Report) -> Result
     };
     let first_page_ms = page_ms(0)?;
     let last_page_ms = page_ms(keys - PAGE_KEYS)?;
-    let figures = [
+    let measurements = [
         ("first page (ms)", first_page_ms),
         ("last page (ms)", last_page_ms),
     ];
-    add_figures(report, "a page of a list", &figures);
+    add_measurements(report, "a page of a list", &measurements);
     require_at_most(
         report,
         "first page ÷ last page",
@@ -267,18 +267,18 @@ fn compact_and_defragment(
     let before = bytes_read(member)?;
     let seconds = timed(|| compact(client))?;
     let read_fraction = (bytes_read(member)? - before) / size as f64;
-    let figures = [("time (s)", seconds)];
-    add_figures(report, "compacting 2% of the keys", &figures);
+    let measurements = [("time (s)", seconds)];
+    add_measurements(report, "compacting 2% of the keys", &measurements);
     require_at_most(report, "bytes read ÷ file size", read_fraction, 0.3);
     eprintln!("defragmenting");
     let seconds = timed(|| Ok(block_on(client.call(DefragmentRequest {})).map(drop)?))?;
     let size = fs::metadata(db_path(member))?.len();
-    let figures = [
+    let measurements = [
         ("time (s)", seconds),
         ("file size (GB)", size as f64 / 1e9),
         ("peak memory (MB)", peak_mb([member])?),
     ];
-    add_figures(report, "defragmentation", &figures);
+    add_measurements(report, "defragmentation", &measurements);
     Ok(())
 }
 
@@ -312,12 +312,12 @@ fn recover_follower(
             seconds = timed(|| cluster.members[follower].wait_healthy(STEP_TIMEOUT))?;
             Ok(())
         })?;
-        let figures = [
+        let measurements = [
             ("time to catch up (s)", seconds),
             ("puts per second", rate),
             ("peak memory (MB)", peak_mb(&cluster.members)?),
         ];
-        add_figures(report, name, &figures);
+        add_measurements(report, name, &measurements);
         let shortfall = 1.0 - rate / f64::from(writes.0);
         require_at_most(
             report,
@@ -354,11 +354,11 @@ fn timed(work: impl FnOnce() -> Result<()>) -> Result<f64> {
     work().map(|()| start.elapsed().as_secs_f64())
 }
 
-fn add_figures(report: &mut Report, step: &str, figures: &[(&'static str, f64)]) {
-    let figures = figures
+fn add_measurements(report: &mut Report, step: &str, measurements: &[(&'static str, f64)]) {
+    let measurements = measurements
         .iter()
-        .map(|(name, value)| Plain.figure(name, *value));
-    report.add(step, &[figures.collect()], &[]);
+        .map(|(name, value)| Plain.measurement(name, *value));
+    report.add(step, &[measurements.collect()], &[]);
 }
 
 fn require_at_most(report: &mut Report, name: &str, value: f64, target: f64) {

@@ -20,9 +20,9 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
-    figure::{
-        Figure,
+    measurement::{
         Kind::{Cost, Detail, NoisyCost, Rate},
+        Measurement,
     },
     median,
     puts::measure_puts_during,
@@ -63,7 +63,7 @@ pub const CASES: &[Case] = &[
     }),
 ];
 
-async fn keep_alive(server: &Server<'_>) -> Result<Vec<Figure>> {
+async fn keep_alive(server: &Server<'_>) -> Result<Vec<Measurement>> {
     let renewals = Arc::new(AtomicU64::new(0));
     let mut renewal_tasks = JoinSet::new();
     for stream_index in 0..KEEP_ALIVE_STREAMS {
@@ -99,8 +99,8 @@ async fn keep_alive(server: &Server<'_>) -> Result<Vec<Figure>> {
     )
     .await?;
     Ok(vec![
-        Rate.figure("renewals per second", renewal_count / elapsed.as_secs_f64()),
-        Cost.figure("server CPU per renewal (µs)", cpu * 1e6 / renewal_count),
+        Rate.measurement("renewals per second", renewal_count / elapsed.as_secs_f64()),
+        Cost.measurement("server CPU per renewal (µs)", cpu * 1e6 / renewal_count),
     ])
 }
 
@@ -129,7 +129,7 @@ async fn renew(client: Client, ids: Range<i64>, renewals: Arc<AtomicU64>) -> Res
 
 /// Measures put latency without leases, and while the leader revokes expired ones. It stops the members, so it must be
 /// the last case.
-async fn mass_expiry(server: &Server<'_>) -> Result<Vec<Figure>> {
+async fn mass_expiry(server: &Server<'_>) -> Result<Vec<Measurement>> {
     let baseline_p99 = put_p99(server).await?;
     let expires_at = Instant::now() + GRANT_TIMEOUT;
     let grant = move |client: Client, id| async move {
@@ -153,9 +153,9 @@ async fn mass_expiry(server: &Server<'_>) -> Result<Vec<Figure>> {
         member.process()?.signal("STOP")?;
     }
     Ok(vec![
-        NoisyCost.figure("baseline p99 put latency (µs)", baseline_p99),
-        NoisyCost.figure("p99 put latency during expiry (µs)", expiry_p99),
-        Detail.figure(
+        NoisyCost.measurement("baseline p99 put latency (µs)", baseline_p99),
+        NoisyCost.measurement("p99 put latency during expiry (µs)", expiry_p99),
+        Detail.measurement(
             "leases ended meanwhile",
             (EXPIRING_LEASES - remaining as i64) as f64,
         ),

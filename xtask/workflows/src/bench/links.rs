@@ -30,9 +30,9 @@ use tokio::{
 
 use self::throttle::{LinkShape, ThrottledRelays};
 use super::{
-    figure::{
-        Figure,
+    measurement::{
         Kind::{Cost, Detail, NoisyCost, Plain, Rate},
+        Measurement,
     },
     puts::measure_puts_during,
     report::Report,
@@ -97,25 +97,25 @@ pub fn bench(case_filter: &str, binaries: &Binaries, report: &mut Report) -> Res
         let measure_pair = |leader: (&str, &Path), follower: (&str, &Path)| {
             let name = format!("{}, {} leads, {} follows", case.name, leader.0, follower.0);
             match measure(&case, &values, [leader.1, leader.1, follower.1]) {
-                Ok(figures) => Ok((name, figures)),
+                Ok(measurements) => Ok((name, measurements)),
                 Err(error) => bail!("{name}: {error:#}"),
             }
         };
-        let mut figures = vec![
-            Plain.figure("data (MB)", case.bytes as f64 / 1e6),
-            Plain.figure("plain TCP (s)", tcp_seconds),
+        let mut measurements = vec![
+            Plain.measurement("data (MB)", case.bytes as f64 / 1e6),
+            Plain.measurement("plain TCP (s)", tcp_seconds),
         ];
-        figures.extend(measure_pair(node_bin, node_bin)?.1);
+        measurements.extend(measure_pair(node_bin, node_bin)?.1);
         report.add(
             &case.name,
-            &[figures],
+            &[measurements],
             &[measure_pair(baseline_server, baseline_server)?.1],
         );
         for (leader, follower) in [(node_bin, baseline_server), (baseline_server, node_bin)] {
-            let (name, figures) = measure_pair(leader, follower)?;
-            let details = figures
+            let (name, measurements) = measure_pair(leader, follower)?;
+            let details = measurements
                 .iter()
-                .map(|figure| Detail.figure(figure.name, figure.value));
+                .map(|measurement| Detail.measurement(measurement.name, measurement.value));
             report.add(&name, &[details.collect()], &[]);
         }
     }
@@ -177,7 +177,7 @@ async fn plain_tcp_seconds(case: &LinkCase) -> io::Result<f64> {
 
 /// Measures puts and both ways of catching up. For each catch-up, it reports the time from starting the follower until
 /// it is healthy, and the bytes sent on all links during that time.
-fn measure(case: &LinkCase, values: &[Bytes], binaries: [&Path; 3]) -> Result<Vec<Figure>> {
+fn measure(case: &LinkCase, values: &[Bytes], binaries: [&Path; 3]) -> Result<Vec<Measurement>> {
     let mut cluster = Cluster::new(&binaries, FLAGS)?;
     let mut relays = ThrottledRelays::default();
     for member in &mut cluster.members {
@@ -246,12 +246,12 @@ fn measure(case: &LinkCase, values: &[Bytes], binaries: [&Path; 3]) -> Result<Ve
             Ok(())
         }))?;
         Ok(vec![
-            Cost.figure("log catch-up time (s)", log_catch_up.0),
-            Cost.figure("log catch-up traffic (MB)", log_catch_up.1),
-            Cost.figure("snapshot catch-up time (s)", snapshot_catch_up.0),
-            Cost.figure("snapshot catch-up traffic (MB)", snapshot_catch_up.1),
-            Rate.figure("puts per second", puts.puts_per_second),
-            NoisyCost.figure("p99 put latency (ms)", puts.p99_us / 1e3),
+            Cost.measurement("log catch-up time (s)", log_catch_up.0),
+            Cost.measurement("log catch-up traffic (MB)", log_catch_up.1),
+            Cost.measurement("snapshot catch-up time (s)", snapshot_catch_up.0),
+            Cost.measurement("snapshot catch-up traffic (MB)", snapshot_catch_up.1),
+            Rate.measurement("puts per second", puts.puts_per_second),
+            NoisyCost.measurement("p99 put latency (ms)", puts.p99_us / 1e3),
         ])
     })
 }

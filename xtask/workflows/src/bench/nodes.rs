@@ -6,9 +6,9 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 
 use super::{
-    figure::{
-        Figure,
+    measurement::{
         Kind::{Cost, NoisyCost, Rate},
+        Measurement,
     },
     pods,
     report::Report,
@@ -39,7 +39,7 @@ pub fn bench(case_filter: &str, binaries: &Binaries, report: &mut Report) -> Res
     Ok(())
 }
 
-fn renew(server: &Server, nodes: u64, updates: u64) -> Result<Vec<Figure>> {
+fn renew(server: &Server, nodes: u64, updates: u64) -> Result<Vec<Measurement>> {
     let load = json!({
         "load": "nodes",
         "urls": server.endpoints,
@@ -50,17 +50,23 @@ fn renew(server: &Server, nodes: u64, updates: u64) -> Result<Vec<Figure>> {
     });
     let result = server.clients.run(&load, || server.cluster_cpu_seconds())?;
     let updates = updates as f64;
-    let figure = |path| result.figure(path);
+    let read_measurement = |path| result.measurement(path);
     Ok(vec![
-        Rate.figure("updates per second", updates / figure("/seconds")?),
-        Cost.figure(
+        Rate.measurement(
+            "updates per second",
+            updates / read_measurement("/seconds")?,
+        ),
+        Cost.measurement(
             "server CPU per update (µs)",
             result.cpu_seconds * 1e6 / updates,
         ),
-        NoisyCost.figure("p99 latency (ms)", figure("/latency_us/p99")? / 1e3),
-        NoisyCost.figure(
+        NoisyCost.measurement(
+            "p99 latency (ms)",
+            read_measurement("/latency_us/p99")? / 1e3,
+        ),
+        NoisyCost.measurement(
             "p99 watch event latency (ms)",
-            figure("/event_us/p99")? / 1e3,
+            read_measurement("/event_us/p99")? / 1e3,
         ),
     ])
 }

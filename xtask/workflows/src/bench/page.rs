@@ -6,32 +6,32 @@ use anyhow::{Context, Result};
 
 use crate::workspace;
 
-/// The placeholder for a table that has no figures.
+/// The placeholder for a table that has no measurements.
 const EMPTY_TABLE: &str = "Not measured yet.";
 /// The header of the only column in [`Layout::List`].
 const LIST_HEADER: &str = "node-bin / etcd = ratio";
 
-/// A figure of a case, as the page shows it.
+/// A measurement of a case, as the page shows it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Cell {
     case: String,
-    figure: String,
+    measurement: String,
     pub text: String,
 }
 
 #[derive(Clone, Copy)]
 pub enum Layout {
-    /// A row for each case, and a column for each figure.
+    /// A row for each case, and a column for each measurement.
     Grid,
-    /// A row for each figure of each case; for cases that have few figures in common.
+    /// A row for each measurement of each case; for cases that have few measurements in common.
     List,
 }
 
 impl Cell {
-    pub fn new(case: &str, figure: &str, text: &str) -> Cell {
+    pub fn new(case: &str, measurement: &str, text: &str) -> Cell {
         Cell {
             case: case.into(),
-            figure: figure.into(),
+            measurement: measurement.into(),
             text: text.into(),
         }
     }
@@ -51,27 +51,27 @@ pub fn overview_path() -> PathBuf {
     workspace::root().join("node-bin/docs/performance.md")
 }
 
-pub fn find<'a>(cells: &'a [Cell], case: &str, figure: &str) -> Option<&'a Cell> {
-    let is_named = |cell: &&Cell| cell.case == case && cell.figure == figure;
+pub fn find<'a>(cells: &'a [Cell], case: &str, measurement: &str) -> Option<&'a Cell> {
+    let is_named = |cell: &&Cell| cell.case == case && cell.measurement == measurement;
     cells.iter().find(is_named)
 }
 
-/// Returns the cell for a case's figure in a benchmark's table.
-pub fn cell(page: &str, [benchmark, case, figure]: [&str; 3]) -> Result<Cell> {
-    let cell = find(&read(page, benchmark)?, case, figure).cloned();
-    cell.with_context(|| format!("`{benchmark}` has no figure `{case}: {figure}`"))
+/// Returns the cell for a case's measurement in a benchmark's table.
+pub fn cell(page: &str, [benchmark, case, measurement]: [&str; 3]) -> Result<Cell> {
+    let cell = find(&read(page, benchmark)?, case, measurement).cloned();
+    cell.with_context(|| format!("`{benchmark}` has no figure `{case}: {measurement}`"))
 }
 
 /// Formats a cell as `NODE_BIN / BASELINE = **RATIO**`.
 pub fn format_cell(node_bin: f64, baseline: Option<f64>, ratio: Option<f64>) -> String {
-    let mut text = format_figure(node_bin);
-    text.extend(baseline.map(|baseline| format!(" / {}", format_figure(baseline))));
+    let mut text = format_value(node_bin);
+    text.extend(baseline.map(|baseline| format!(" / {}", format_value(baseline))));
     text.extend(ratio.map(|ratio| format!(" = **{}**", format_ratio(ratio))));
     text
 }
 
-/// Formats a figure with three significant digits. An infinite value means that the member died.
-fn format_figure(value: f64) -> String {
+/// Formats a value with three significant digits. An infinite value means that the member died.
+fn format_value(value: f64) -> String {
     if value.is_infinite() {
         return "died".into();
     }
@@ -90,7 +90,7 @@ pub fn format_ratio(ratio: f64) -> String {
     match ratio {
         10.0.. => format!("{ratio:.0}"),
         0.0995.. => format!("{ratio:.2}"),
-        _ => format_figure(format!("{ratio:.1e}").parse().unwrap_or(ratio)),
+        _ => format_value(format!("{ratio:.1e}").parse().unwrap_or(ratio)),
     }
 }
 
@@ -100,9 +100,9 @@ pub fn render(cells: &[Cell], layout: Layout) -> String {
         return EMPTY_TABLE.into();
     }
     let position = |cell: &Cell| match layout {
-        Layout::Grid => [cell.case.clone(), cell.figure.clone()],
+        Layout::Grid => [cell.case.clone(), cell.measurement.clone()],
         Layout::List => [
-            format!("{}: {}", cell.case, cell.figure),
+            format!("{}: {}", cell.case, cell.measurement),
             LIST_HEADER.into(),
         ],
     };
@@ -138,8 +138,8 @@ pub fn read(page: &str, name: &str) -> Result<Vec<Cell>> {
     for row in rows.skip(1) {
         for (column, text) in header.iter().zip(&row).skip(1) {
             let list_entry = row[0].split_once(": ").filter(|_| *column == LIST_HEADER);
-            let (case, figure) = list_entry.unwrap_or((row[0], column));
-            cells.extend((!text.is_empty()).then(|| Cell::new(case, figure, text)));
+            let (case, measurement) = list_entry.unwrap_or((row[0], column));
+            cells.extend((!text.is_empty()).then(|| Cell::new(case, measurement, text)));
         }
     }
     Ok(cells)
@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_have_three_digits_and_small_ratios_two() {
+    fn values_have_three_significant_digits_and_small_ratios_have_two() {
         for (node_bin, baseline, expected) in [
             (1000.4, 734.2, "1000 / 734 = **1.36**"),
             (20_649.0, 9996.0, "20 600 / 10 000 = **2.07**"),
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_text_between_its_own_markers_is_replaced() {
+    fn replace_changes_only_the_named_section_of_the_page() {
         let section =
             |name, text| format!("prose\n<!-- begin {name} -->\n\n{text}\n\n<!-- end -->\n");
         let mut page = section("a b", "old") + &section("a", "old") + &section("c", "old");

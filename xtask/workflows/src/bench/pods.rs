@@ -7,9 +7,9 @@ use serde_json::json;
 
 use super::{
     clients::Clients,
-    figure::{
-        Figure,
+    measurement::{
         Kind::{Cost, NoisyCost, Plain, Rate},
+        Measurement,
     },
     rounds::{Case, Server, multi_round},
     usage::device_bytes_written,
@@ -34,7 +34,7 @@ pub const CASES: &[Case] = &[
     }),
 ];
 
-fn update(server: &Server, per_second: Option<u64>, updates: u64) -> Result<Vec<Figure>> {
+fn update(server: &Server, per_second: Option<u64>, updates: u64) -> Result<Vec<Measurement>> {
     let load = json!({
         "urls": server.endpoints,
         "keys": KEYS,
@@ -51,25 +51,28 @@ fn update(server: &Server, per_second: Option<u64>, updates: u64) -> Result<Vec<
     let result = clients.run(&load, || server.cluster_cpu_seconds())?;
     let updates = updates as f64;
     let cpu_us = result.cpu_seconds * 1e6 / updates;
-    let milliseconds = |path| anyhow::Ok(result.figure(path)? / 1e3);
+    let milliseconds = |path| anyhow::Ok(result.measurement(path)? / 1e3);
     // At a fixed rate, the throughput shows whether the server has kept up.
     let throughput = if per_second.is_none() { Rate } else { Plain };
-    let mut figures = vec![
-        throughput.figure("updates per second", updates / result.figure("/seconds")?),
-        Cost.figure("server CPU per update (µs)", cpu_us),
-        Cost.figure("median latency (ms)", milliseconds("/latency_us/p50")?),
-        NoisyCost.figure("p99 latency (ms)", milliseconds("/latency_us/p99")?),
-        NoisyCost.figure(
+    let mut measurements = vec![
+        throughput.measurement(
+            "updates per second",
+            updates / result.measurement("/seconds")?,
+        ),
+        Cost.measurement("server CPU per update (µs)", cpu_us),
+        Cost.measurement("median latency (ms)", milliseconds("/latency_us/p50")?),
+        NoisyCost.measurement("p99 latency (ms)", milliseconds("/latency_us/p99")?),
+        NoisyCost.measurement(
             "p99 watch event latency (ms)",
             milliseconds("/event_us/p99")?,
         ),
     ];
     if let Some(before) = written_before {
         let per_member = (device_bytes_written(data_dir)? - before) / server.members.len() as f64;
-        figures.push(Cost.figure(
+        measurements.push(Cost.measurement(
             "disk writes per update and member (kB)",
             per_member / updates / 1e3,
         ));
     }
-    Ok(figures)
+    Ok(measurements)
 }

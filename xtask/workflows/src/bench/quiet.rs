@@ -20,7 +20,7 @@ use tokio::time::interval;
 use self::volume::Volume;
 use super::{
     clients::Clients,
-    figure::{Figure, Kind::Cost, PEAK_MEMORY},
+    measurement::{Kind::Cost, Measurement, PEAK_MEMORY},
     report::Report,
     requests::{MANY_CLIENTS, VALUE_BYTES},
     rounds::Binaries,
@@ -46,10 +46,13 @@ const LEASE_BYTES: usize = 450;
 const BURST_PUTS: usize = 200;
 const BURST_KEYS: usize = 20;
 
-/// The figures of node-bin and of the baseline.
-type FigurePair = [Vec<Figure>; 2];
+/// The measurements of node-bin and of the baseline.
+type MeasurementPair = [Vec<Measurement>; 2];
 /// A case's name, and the function that measures both servers.
-type Case = (&'static str, fn([&Path; 2]) -> Result<Option<FigurePair>>);
+type Case = (
+    &'static str,
+    fn([&Path; 2]) -> Result<Option<MeasurementPair>>,
+);
 
 const CASES: [Case; 5] = [
     ("idle", |binaries| measure_idle(binaries).map(Some)),
@@ -78,14 +81,16 @@ pub fn bench(case_filter: &str, binaries: &Binaries, report: &mut Report) -> Res
     let baseline = binaries.baseline()?;
     for (name, measure) in cases {
         eprintln!("{name} …");
-        if let Some([node_bin_figures, baseline_figures]) = measure([&server, &baseline.binary])? {
-            report.add(name, &[node_bin_figures], &[baseline_figures]);
+        if let Some([node_bin_measurements, baseline_measurements]) =
+            measure([&server, &baseline.binary])?
+        {
+            report.add(name, &[node_bin_measurements], &[baseline_measurements]);
         }
     }
     Ok(())
 }
 
-fn measure_idle(binaries: [&Path; 2]) -> Result<FigurePair> {
+fn measure_idle(binaries: [&Path; 2]) -> Result<MeasurementPair> {
     let clusters = try_map(binaries, start_cluster)?;
     let cpu = |cluster: &Cluster| cluster.members.iter().map(cpu_seconds).sum::<Result<f64>>();
     sleep(SETTLE_DELAY);
@@ -94,8 +99,8 @@ fn measure_idle(binaries: [&Path; 2]) -> Result<FigurePair> {
     try_map([0, 1], |index| {
         let cores = (cpu(&clusters[index])? - before[index]) / IDLE_DURATION.as_secs_f64();
         Ok(vec![
-            Cost.figure("CPU usage of all members (millicores)", cores * 1e3),
-            Cost.figure("anonymous memory (MB)", anonymous_mb(&clusters[index])?),
+            Cost.measurement("CPU usage of all members (millicores)", cores * 1e3),
+            Cost.measurement("anonymous memory (MB)", anonymous_mb(&clusters[index])?),
         ])
     })
 }
@@ -105,7 +110,7 @@ fn measure_puts(
     binaries: [&Path; 2],
     per_second: u32,
     flags: &[&str],
-) -> Result<Option<FigurePair>> {
+) -> Result<Option<MeasurementPair>> {
     let volumes = try_map([(); 2], |()| try_map([(); MEMBERS], |()| Volume::new()));
     let Some(volumes) = workspace::or_skip(volumes)? else {
         return Ok(None);
@@ -139,17 +144,17 @@ fn measure_puts(
     let started = Instant::now();
     put_for(PUT_DURATION)?;
     let member_seconds = MEMBERS as f64 * started.elapsed().as_secs_f64();
-    let figures = try_map([0, 1], |index| {
+    let measurements = try_map([0, 1], |index| {
         let rate = (bytes_written(index)? - before[index]) / member_seconds;
         Ok(vec![
-            Cost.figure("disk writes per member (kB/s)", rate / 1e3),
+            Cost.measurement("disk writes per member (kB/s)", rate / 1e3),
         ])
     });
-    figures.map(Some)
+    measurements.map(Some)
 }
 
 /// Many clients put, a compaction removes the history, and the members are idle for a minute.
-fn measure_burst(binaries: [&Path; 2]) -> Result<FigurePair> {
+fn measure_burst(binaries: [&Path; 2]) -> Result<MeasurementPair> {
     let clients = Clients::build()?;
     let compacted_clusters = try_map(binaries, |binary| {
         let cluster = start_cluster(binary)?;
@@ -162,7 +167,7 @@ fn measure_burst(binaries: [&Path; 2]) -> Result<FigurePair> {
             "keys_per_client": BURST_KEYS,
             "value_bytes": VALUE_BYTES,
         });
-        clients.start(&load)?.wait_for_figures()?;
+        clients.start(&load)?.wait_for_measurements()?;
         let peak = peak_mb(&cluster.members)?;
         let client = Client::with_timeout(&cluster.members[0].client_url, IDLE_DURATION)?;
         block_on(client.call(request::physical_compaction(block_on(client.revision())?)))?;
@@ -171,8 +176,8 @@ fn measure_burst(binaries: [&Path; 2]) -> Result<FigurePair> {
     try_map(compacted_clusters, |(cluster, peak, compacted_at)| {
         sleep(IDLE_DURATION.saturating_sub(compacted_at.elapsed()));
         Ok(vec![
-            Cost.figure(PEAK_MEMORY, peak),
-            Cost.figure(
+            Cost.measurement(PEAK_MEMORY, peak),
+            Cost.measurement(
                 "anonymous memory one minute after compaction (MB)",
                 anonymous_mb(&cluster)?,
             ),

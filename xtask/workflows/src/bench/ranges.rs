@@ -1,7 +1,7 @@
 //! `cargo xtask bench ranges`: measures how responses of many MiB slow down puts.
 //!
 //! Three members hold 100 MiB of data. Readers repeatedly read all of it from one member, while one client puts to the
-//! leader at a low rate. The figures are the latencies of the puts and of `/health`, leader changes and late
+//! leader at a low rate. The measurements are the latencies of the puts and of `/health`, leader changes and late
 //! heartbeats. Readers do not decode the responses, so that they use little CPU time.
 
 use std::time::{Duration, Instant};
@@ -11,9 +11,9 @@ use kvstore::pb::etcdserverpb::RangeRequest;
 use testkit::request;
 
 use super::{
-    figure::{
-        Figure,
+    measurement::{
         Kind::{Detail, NoisyCost, Rate},
+        Measurement,
     },
     percentile,
     puts::load,
@@ -57,7 +57,7 @@ fn round(
     readers: usize,
     member: usize,
     serializable: bool,
-) -> Result<Vec<Figure>> {
+) -> Result<Vec<Measurement>> {
     let sum = |name: &str| {
         let members = server.members.iter();
         members
@@ -86,26 +86,26 @@ fn round(
     ))?;
     let after = counters();
     Ok(vec![
-        NoisyCost.figure(
+        NoisyCost.measurement(
             "median put latency (ms)",
             percentile(&mut put_latencies, 0.5) / 1e3,
         ),
-        NoisyCost.figure(
+        NoisyCost.measurement(
             "p99 put latency (ms)",
             percentile(&mut put_latencies, 0.99) / 1e3,
         ),
-        Detail.figure(
+        Detail.measurement(
             "maximum put latency (ms)",
             percentile(&mut put_latencies, 1.0) / 1e3,
         ),
-        Detail.figure(
+        Detail.measurement(
             "maximum /health latency (ms)",
             percentile(&mut health_latencies, 1.0) / 1e3,
         ),
         // Without readers the rate is zero, which would fail the check, so it is reported only as a detail.
-        (if readers == 0 { Detail } else { Rate }).figure("reads", reads as f64),
-        Detail.figure("leader changes", after.0 - before.0),
-        Detail.figure("late heartbeats", after.1 - before.1),
+        (if readers == 0 { Detail } else { Rate }).measurement("reads", reads as f64),
+        Detail.measurement("leader changes", after.0 - before.0),
+        Detail.measurement("late heartbeats", after.1 - before.1),
     ])
 }
 

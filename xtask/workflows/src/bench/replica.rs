@@ -11,9 +11,9 @@ use serde_json::Value;
 use xtask::cluster::free_ports;
 
 use super::{
-    figure::{
-        Figure,
+    measurement::{
         Kind::{Cost, NoisyCost, Plain, Rate},
+        Measurement,
     },
     report::Report,
 };
@@ -77,7 +77,7 @@ fn build_ezraft() -> Result<PathBuf> {
     )
 }
 
-fn run(binary: &Path, library: &str, load: [usize; 3]) -> Result<Vec<Figure>> {
+fn run(binary: &Path, library: &str, load: [usize; 3]) -> Result<Vec<Measurement>> {
     // Not the system temp directory, which may be in memory.
     let dir = tempfile::tempdir_in(workspace::target_subdir("bench")?)?;
     let mut command = workspace::new_command(binary);
@@ -86,18 +86,18 @@ fn run(binary: &Path, library: &str, load: [usize; 3]) -> Result<Vec<Figure>> {
         .arg(dir.path())
         .args(load.map(|number| number.to_string()));
     let output = workspace::output_of(command.args(free_ports(3)?.iter().map(u16::to_string)))?;
-    parse_figures(&output).with_context(|| format!("no figures in `{output}`"))
+    parse_measurements(&output).with_context(|| format!("no figures in `{output}`"))
 }
 
-fn parse_figures(output: &str) -> Option<Vec<Figure>> {
+fn parse_measurements(output: &str) -> Option<Vec<Measurement>> {
     let result: Value = serde_json::from_str(output.lines().last()?).ok()?;
     let commands = result["commands"].as_f64()?;
     let micros = |name: &str| Some(result[name].as_f64()? / 1e3);
     Some(vec![
-        Rate.figure("commands per second", commands / micros("ns")? * 1e6),
-        Cost.figure("CPU time (µs)", micros("cpu_ns")? / commands),
-        Cost.figure("median latency (ms)", micros("p50_ns")? / 1e3),
-        NoisyCost.figure("p99 latency (ms)", micros("p99_ns")? / 1e3),
-        Plain.figure("maximum latency (ms)", micros("max_ns")? / 1e3),
+        Rate.measurement("commands per second", commands / micros("ns")? * 1e6),
+        Cost.measurement("CPU time (µs)", micros("cpu_ns")? / commands),
+        Cost.measurement("median latency (ms)", micros("p50_ns")? / 1e3),
+        NoisyCost.measurement("p99 latency (ms)", micros("p99_ns")? / 1e3),
+        Plain.measurement("maximum latency (ms)", micros("max_ns")? / 1e3),
     ])
 }

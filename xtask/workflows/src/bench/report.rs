@@ -1,11 +1,11 @@
-//! Prints the figures of a run and checks each ratio: it passes, fails, or is skipped if there is no reference.
+//! Prints the measurements of a run and checks each ratio: it passes, fails, or is skipped if there is no reference.
 
 use anyhow::Result;
 use serde_json::{Value, json};
-use xtask::conclusion::{self, Conclusion};
+use xtask::outcome::{self, Outcome};
 
 use super::{
-    figure::{Figure, Kind, PEAK_MEMORY},
+    measurement::{Kind, Measurement, PEAK_MEMORY},
     median,
     page::{self, Cell},
 };
@@ -39,30 +39,30 @@ impl Reference {
         }
     }
 
-    /// Checks a figure, given its per-round values for both servers. Also returns the expected ratio.
+    /// Checks a measurement, given its per-round values for both servers. Also returns the expected ratio.
     fn evaluate(
         &self,
         case: &str,
-        figure: Figure,
+        measurement: Measurement,
         values: [&[f64]; 2],
-    ) -> (Conclusion, Option<f64>) {
+    ) -> (Outcome, Option<f64>) {
         let (expected, noise) = match self {
             // The page's ratio includes the noise of its own two runs.
             Reference::Page(cells) => {
-                let cell = page::find(cells, case, figure.name);
+                let cell = page::find(cells, case, measurement.name);
                 (cell.and_then(Cell::ratio), NOISE * NOISE)
             }
             Reference::OtherBuild | Reference::EtcdTools => (Some(1.0), NOISE),
             Reference::WithoutBackup => (Some(BACKUP_THROUGHPUT_RATIO_MIN), NOISE),
         };
-        let ratio = ratio(figure.name, values);
+        let ratio = ratio(measurement.name, values);
         // Memory growth can be negative, and the mean of zero requests is NaN.
         let is_measured = ratio >= 0.0 && ratio.is_finite();
         let Some(expected) = expected.filter(|expected| *expected >= 0.0 && is_measured) else {
-            return (Conclusion::Skipped, None);
+            return (Outcome::Skipped, None);
         };
-        let is_worse = match figure.kind {
-            Kind::Rate => ratio * noise < expected || aggregate(figure.name, values[0]) == 0.0,
+        let is_worse = match measurement.kind {
+            Kind::Rate => ratio * noise < expected || aggregate(measurement.name, values[0]) == 0.0,
             Kind::NoisyCost => ratio > expected * noise * TAIL_NOISE,
             _ => ratio > expected * noise,
         };
@@ -72,18 +72,18 @@ impl Reference {
         let good_pairs = pairs.filter(|(node_bin, baseline)| **node_bin >= **baseline * expected);
         let is_steady_loss = matches!(self, Reference::WithoutBackup) && good_pairs.count() <= 1;
         match is_worse || is_steady_loss {
-            true => (Conclusion::Failed, Some(expected)),
-            false => (Conclusion::Passed, Some(expected)),
+            true => (Outcome::Failed, Some(expected)),
+            false => (Outcome::Passed, Some(expected)),
         }
     }
 }
 
-/// The figures and conclusions of a run.
+/// The measurements and outcomes of a run.
 pub struct Report {
     reference: Reference,
     /// What `--json` writes.
     pub cases: Vec<Value>,
-    conclusions: Vec<Conclusion>,
+    outcomes: Vec<Outcome>,
     failures: Vec<String>,
 }
 
@@ -92,31 +92,36 @@ impl Report {
         Report {
             reference,
             cases: Vec::new(),
-            conclusions: Vec::new(),
+            outcomes: Vec::new(),
             failures: Vec::new(),
         }
     }
 
     /// Records a case, and prints it.
-    pub fn add(&mut self, case: &str, node_bin: &[Vec<Figure>], baseline: &[Vec<Figure>]) {
+    pub fn add(
+        &mut self,
+        case: &str,
+        node_bin: &[Vec<Measurement>],
+        baseline: &[Vec<Measurement>],
+    ) {
         println!(
             "{case}:\n{}",
             self.record(case, node_bin, baseline).join("\n")
         );
     }
 
-    /// Stores and checks the rounds of a case. The baseline may be missing figures or rounds. Returns a line for each
-    /// figure.
+    /// Stores and checks the rounds of a case. The baseline may be missing measurements or rounds. Returns a line for
+    /// each measurement.
     pub fn record(
         &mut self,
         case: &str,
-        node_bin: &[Vec<Figure>],
-        baseline: &[Vec<Figure>],
+        node_bin: &[Vec<Measurement>],
+        baseline: &[Vec<Measurement>],
     ) -> Vec<String> {
         let mut lines = Vec::new();
-        let mut figures = Vec::new();
+        let mut measurements = Vec::new();
         let baseline_name = self.reference.name();
-        for figure @ Figure { name, kind, .. } in node_bin[0].iter().copied() {
+        for measurement @ Measurement { name, kind, .. } in node_bin[0].iter().copied() {
             let [node_bin, baseline] = [node_bin, baseline].map(|rounds| {
                 let matching = rounds.iter().flatten().filter(|sample| sample.name == name);
                 Vec::from_iter(matching.map(|sample| sample.value))
@@ -131,43 +136,44 @@ impl Report {
                     .map(|baseline_value| format!("  {baseline_name} {baseline_value:>12.2}")),
             );
             if let Some(ratio) = ratio {
-                let (conclusion, expected) =
+                let (outcome, expected) =
                     self.reference
-                        .evaluate(case, figure, [&node_bin, &baseline]);
+                        .evaluate(case, measurement, [&node_bin, &baseline]);
                 let expected = expected.map_or("none".into(), page::format_ratio);
                 let ratio = page::format_ratio(ratio);
                 let comparison = format!("ratio {ratio}, reference {expected}");
-                line += &format!("  {comparison}: {conclusion}");
-                self.record_check(conclusion, format!("{case}: {name}: {comparison}"));
+                line += &format!("  {comparison}: {outcome}");
+                self.record_check(outcome, format!("{case}: {name}: {comparison}"));
             }
             lines.push(line);
             let cell = (kind != Kind::Detail)
                 .then(|| page::format_cell(node_bin_value, baseline_value, ratio));
-            figures.push(json!({
+            measurements.push(json!({
                 "figure": name, "ours": node_bin_value, baseline_name.to_lowercase(): baseline_value, "ratio": ratio, "cell": cell,
             }));
         }
-        self.cases.push(json!({ "case": case, "figures": figures }));
+        self.cases
+            .push(json!({ "case": case, "figures": measurements }));
         lines
     }
 
     /// Records the outcome of a check. If it failed, `text` is printed at the end of the run.
-    pub fn record_check(&mut self, conclusion: Conclusion, text: String) {
-        self.conclusions.push(conclusion);
-        if conclusion == Conclusion::Failed {
+    pub fn record_check(&mut self, outcome: Outcome, text: String) {
+        self.outcomes.push(outcome);
+        if outcome == Outcome::Failed {
             self.failures.push(text);
         }
     }
 
     /// Records a check against a fixed limit.
     pub fn require(&mut self, passed: bool, limit: &str) {
-        let conclusion = if passed {
-            Conclusion::Passed
+        let outcome = if passed {
+            Outcome::Passed
         } else {
-            Conclusion::Failed
+            Outcome::Failed
         };
-        println!("  {conclusion}  {limit}");
-        self.record_check(conclusion, limit.into());
+        println!("  {outcome}  {limit}");
+        self.record_check(outcome, limit.into());
     }
 
     /// Prints the failures and returns the overall outcome of all checks.
@@ -175,7 +181,7 @@ impl Report {
         for failure in self.failures {
             println!("FAILED: {failure}");
         }
-        conclusion::conclude(&self.conclusions, "checks")
+        outcome::summarize(&self.outcomes, "checks")
     }
 }
 
@@ -183,11 +189,11 @@ impl Report {
 pub fn cells(cases: &Value) -> Option<Vec<Cell>> {
     let mut cells = Vec::new();
     for case in cases.as_array()? {
-        for figure in case["figures"].as_array()? {
-            if let Some(text) = figure["cell"].as_str() {
+        for measurement in case["figures"].as_array()? {
+            if let Some(text) = measurement["cell"].as_str() {
                 let case = case["case"].as_str()?;
-                let figure = figure["figure"].as_str()?;
-                cells.push(Cell::new(case, figure, text));
+                let name = measurement["figure"].as_str()?;
+                cells.push(Cell::new(case, name, text));
             }
         }
     }
@@ -214,26 +220,26 @@ fn ratio(name: &str, values: [&[f64]; 2]) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use Conclusion::{Failed, Passed, Skipped};
     use Kind::{Cost, Detail, NoisyCost, Plain, Rate};
+    use Outcome::{Failed, Passed, Skipped};
 
     use super::*;
 
     /// Returns the outcomes when the baseline measures 100 in every round.
-    fn outcomes(reference: Reference, kind: Kind, node_bin: &[f64]) -> Vec<Conclusion> {
+    fn outcomes(reference: Reference, kind: Kind, node_bin: &[f64]) -> Vec<Outcome> {
         let node_bin = Vec::from_iter(
             node_bin
                 .iter()
-                .map(|value| vec![kind.figure("figure", *value)]),
+                .map(|value| vec![kind.measurement("figure", *value)]),
         );
-        let baseline = vec![vec![kind.figure("figure", 100.0)]; node_bin.len()];
+        let baseline = vec![vec![kind.measurement("figure", 100.0)]; node_bin.len()];
         let mut report = Report::new(reference);
         report.record("case", &node_bin, &baseline);
-        let conclusions = report.conclusions.clone();
-        if !conclusions.is_empty() && !conclusions.contains(&Skipped) {
-            assert_eq!(report.finish().is_err(), conclusions == [Failed]);
+        let outcomes = report.outcomes.clone();
+        if !outcomes.is_empty() && !outcomes.contains(&Skipped) {
+            assert_eq!(report.finish().is_err(), outcomes == [Failed]);
         }
-        conclusions
+        outcomes
     }
 
     fn page(case: &str, text: &str) -> Reference {
@@ -293,11 +299,11 @@ mod tests {
     #[test]
     fn page_cells_use_medians_and_max_peak_memory_and_omit_details() {
         let round = |value| {
-            let figures = [(Cost, "time"), (Cost, PEAK_MEMORY), (Detail, "elections")];
-            Vec::from(figures.map(|(kind, name)| kind.figure(name, value)))
+            let measurements = [(Cost, "time"), (Cost, PEAK_MEMORY), (Detail, "elections")];
+            Vec::from(measurements.map(|(kind, name)| kind.measurement(name, value)))
         };
         let mut report = Report::new(Reference::OtherBuild);
-        let baseline = vec![Cost.figure("time", 4.0)];
+        let baseline = vec![Cost.measurement("time", 4.0)];
         report.record("put", &[1.0, 9.0, 2.0].map(round), &[baseline]);
         let expected = [
             Cell::new("put", "time", "2 / 4 = **0.50**"),

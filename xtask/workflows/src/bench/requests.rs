@@ -10,9 +10,9 @@ use serde_json::json;
 
 use super::{
     clients::LoadResult,
-    figure::{
-        Figure,
+    measurement::{
         Kind::{Cost, NoisyCost, Plain, Rate},
+        Measurement,
     },
     rounds::{Case, Server, multi_round},
     usage::thread_cpu_seconds,
@@ -39,8 +39,8 @@ pub const MANY_CLIENTS: Concurrency = Concurrency {
     connections: 100,
     clients_per_connection: 10,
 };
-/// The names of node-bin's threads that every put passes through, each with its figure. The busiest of them bounds the
-/// throughput on a machine with more cores.
+/// The names of node-bin's threads that every put passes through, each with its measurement. The busiest of them bounds
+/// the throughput on a machine with more cores.
 const THREADS: [(&str, &str); 4] = [
     ("raft", "leader's Raft thread CPU per put (µs)"),
     ("raft-wal", "leader's WAL thread CPU per put (µs)"),
@@ -84,7 +84,7 @@ pub fn run_requests(
     server: &Server,
     operation: &str,
     concurrency: Concurrency,
-) -> Result<Vec<Figure>> {
+) -> Result<Vec<Measurement>> {
     let Concurrency {
         connections,
         clients_per_connection,
@@ -104,51 +104,51 @@ pub fn run_requests(
     let cpu_before = server.cluster_cpu_seconds()?;
     let threads_before = thread_cpu_seconds(server.members[0])?;
     let result = LoadResult {
-        figures: running_load.wait_for_figures()?,
+        measurements: running_load.wait_for_measurements()?,
         cpu_seconds: server.cluster_cpu_seconds()? - cpu_before,
     };
     let threads_after = thread_cpu_seconds(server.members[0])?;
-    let request_count = result.figure("/calls")?;
+    let request_count = result.measurement("/calls")?;
     let values = [
-        request_count / result.figure("/seconds")?,
+        request_count / result.measurement("/seconds")?,
         result.cpu_seconds * 1e6 / request_count.max(1.0),
-        result.figure("/latency_us/p50")?,
-        result.figure("/latency_us/p99")?,
+        result.measurement("/latency_us/p50")?,
+        result.measurement("/latency_us/p99")?,
     ];
-    let mut figures = standard_figures(values);
-    // Client TLS runs on other threads, so its table would only repeat these figures.
+    let mut measurements = standard_measurements(values);
+    // Client TLS runs on other threads, so its table would only repeat these measurements.
     if operation == "put" && server.ca_cert.is_none() {
-        figures.extend(thread_figures(
+        measurements.extend(thread_measurements(
             &threads_before,
             &threads_after,
             request_count,
         ));
     }
-    Ok(figures)
+    Ok(measurements)
 }
 
 /// The CPU time per put of each of the [`THREADS`]. Empty for etcd, which has no such threads.
-fn thread_figures(
+fn thread_measurements(
     before: &BTreeMap<String, f64>,
     after: &BTreeMap<String, f64>,
     puts: f64,
-) -> Vec<Figure> {
+) -> Vec<Measurement> {
     THREADS
         .into_iter()
         .filter_map(|(thread, name)| {
             let seconds = after.get(thread)? - before.get(thread)?;
-            Some(Plain.figure(name, seconds * 1e6 / puts.max(1.0)))
+            Some(Plain.measurement(name, seconds * 1e6 / puts.max(1.0)))
         })
         .collect()
 }
 
-/// Builds the figures that every case reports.
-pub fn standard_figures([rate, cpu_us, median_us, p99_us]: [f64; 4]) -> Vec<Figure> {
+/// Builds the measurements that every case reports.
+pub fn standard_measurements([rate, cpu_us, median_us, p99_us]: [f64; 4]) -> Vec<Measurement> {
     vec![
-        Rate.figure("operations per second", rate),
-        Cost.figure("server CPU per operation (µs)", cpu_us),
-        Cost.figure("median latency (µs)", median_us),
-        NoisyCost.figure("p99 latency (µs)", p99_us),
+        Rate.measurement("operations per second", rate),
+        Cost.measurement("server CPU per operation (µs)", cpu_us),
+        Cost.measurement("median latency (µs)", median_us),
+        NoisyCost.measurement("p99 latency (µs)", p99_us),
     ]
 }
 
@@ -157,12 +157,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_listed_threads_are_reported_per_put() {
+    fn cpu_time_per_put_is_reported_only_for_the_listed_threads() {
         let sample = |seconds: f64| {
             BTreeMap::from(["raft-wal", "raft-snap"].map(|name| (name.to_owned(), seconds)))
         };
-        let figures = thread_figures(&sample(1.0), &sample(1.5), 10_000.0);
-        assert_eq!(figures.len(), 1);
-        assert_eq!((figures[0].name, figures[0].value), (THREADS[1].1, 50.0));
+        let measurements = thread_measurements(&sample(1.0), &sample(1.5), 10_000.0);
+        assert_eq!(measurements.len(), 1);
+        assert_eq!(
+            (measurements[0].name, measurements[0].value),
+            (THREADS[1].1, 50.0)
+        );
     }
 }

@@ -12,10 +12,10 @@ use std::{path::Path, thread, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use xtask::conclusion::Conclusion;
+use xtask::outcome::Outcome;
 
 use super::{
-    figure::{Figure, Kind::Plain},
+    measurement::{Kind::Plain, Measurement},
     report::Report,
     rounds::Binaries,
 };
@@ -54,19 +54,19 @@ pub fn bench(
         let results = run(&server, &clients, is_secure)?;
         let mut baseline_rounds = Vec::new();
         if !skip_baseline {
-            baseline_rounds.push(figures(&run(
+            baseline_rounds.push(measurements(&run(
                 &binaries.baseline()?.binary,
                 &clients,
                 is_secure,
             )?)?);
         }
-        report.add(name, &[figures(&results)?], &baseline_rounds);
-        let conclusion = if results["failed"] == 0 && results["duplicates"] == 0 {
-            Conclusion::Passed
+        report.add(name, &[measurements(&results)?], &baseline_rounds);
+        let outcome = if results["failed"] == 0 && results["duplicates"] == 0 {
+            Outcome::Passed
         } else {
-            Conclusion::Failed
+            Outcome::Failed
         };
-        report.record_check(conclusion, format!("{name}: {results}"));
+        report.record_check(outcome, format!("{name}: {results}"));
     }
     if has_recovery {
         recovery::bench(&server, &binaries.baseline()?.binary, report)?;
@@ -117,17 +117,17 @@ fn run(server: &Path, clients: &Path, is_secure: bool) -> Result<Value> {
     })
 }
 
-fn figures(results: &Value) -> Result<Vec<Figure>> {
-    let figure = |name, key: &str| {
+fn measurements(results: &Value) -> Result<Vec<Measurement>> {
+    let read_measurement = |name, key: &str| {
         let value = results[key]
             .as_f64()
             .with_context(|| format!("no {key} in {results}"))?;
-        anyhow::Ok(Plain.figure(name, value))
+        anyhow::Ok(Plain.measurement(name, value))
     };
     Ok(vec![
-        figure("requests", "requests")?,
-        figure("failed requests", "failed")?,
-        figure("longest wait (ms)", "longest_ms")?,
-        figure("duplicates", "duplicates")?,
+        read_measurement("requests", "requests")?,
+        read_measurement("failed requests", "failed")?,
+        read_measurement("longest wait (ms)", "longest_ms")?,
+        read_measurement("duplicates", "duplicates")?,
     ])
 }

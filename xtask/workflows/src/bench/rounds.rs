@@ -1,4 +1,4 @@
-//! Runs cases against a node-bin cluster and an etcd cluster, and prints the figures of both.
+//! Runs cases against a node-bin cluster and an etcd cluster, and prints the measurements of both.
 //!
 //! Both clusters stay up for the whole run, and their rounds alternate.
 
@@ -10,7 +10,7 @@ use xtask::cluster::Member;
 
 use super::{
     clients::{Clients, LoadResult},
-    figure::{Figure, Kind::Cost, PEAK_MEMORY},
+    measurement::{Kind::Cost, Measurement, PEAK_MEMORY},
     report::Report,
     usage::{cpu_seconds, peak_mb, reset_peak_memory},
 };
@@ -30,18 +30,18 @@ pub const ETCD_NAME: &str = "Go";
 /// The maximum number of attempts at a round, which is retried if the leader changes.
 const MAX_ROUND_ATTEMPTS: usize = 3;
 
-/// A workload that produces figures.
+/// A workload that produces measurements.
 pub struct Case {
     pub name: &'static str,
     /// Number of members of the cluster.
     pub members: usize,
     /// Whether the case runs only once, because it is slow.
     pub is_single_round: bool,
-    pub run: fn(&Server) -> Result<Vec<Figure>>,
+    pub run: fn(&Server) -> Result<Vec<Measurement>>,
 }
 
 /// Creates a case with several rounds.
-pub const fn multi_round(name: &'static str, run: fn(&Server) -> Result<Vec<Figure>>) -> Case {
+pub const fn multi_round(name: &'static str, run: fn(&Server) -> Result<Vec<Measurement>>) -> Case {
     Case {
         name,
         members: MEMBERS,
@@ -51,7 +51,10 @@ pub const fn multi_round(name: &'static str, run: fn(&Server) -> Result<Vec<Figu
 }
 
 /// Creates a slow case with only one round.
-pub const fn single_round(name: &'static str, run: fn(&Server) -> Result<Vec<Figure>>) -> Case {
+pub const fn single_round(
+    name: &'static str,
+    run: fn(&Server) -> Result<Vec<Measurement>>,
+) -> Case {
     Case {
         name,
         members: MEMBERS,
@@ -192,20 +195,20 @@ pub fn measure(
             let mut baseline_rounds = Vec::new();
             for _ in 0..if case.is_single_round { 1 } else { ROUNDS } {
                 let run = |cluster: &mut Cluster, name| {
-                    let figures = run_round(cluster, case, ca_cert.as_deref(), &clients);
-                    figures.with_context(|| format!("{}, {name}", case.name))
+                    let measurements = run_round(cluster, case, ca_cert.as_deref(), &clients);
+                    measurements.with_context(|| format!("{}, {name}", case.name))
                 };
                 node_bin_rounds.push(run(&mut node_bin_cluster, "ours")?);
-                let mut figures = run(&mut baseline_cluster, baseline.name);
+                let mut measurements = run(&mut baseline_cluster, baseline.name);
                 // etcd's proxy closes a watch stream that stays full for 50 ms, which is irrelevant to node-bin, so
                 // retry the round.
                 if let (Err(error), ETCD_NAME, false) =
-                    (&figures, baseline.name, case.is_single_round)
+                    (&measurements, baseline.name, case.is_single_round)
                 {
                     println!("{error:#}; the round is repeated");
-                    figures = run(&mut baseline_cluster, ETCD_NAME);
+                    measurements = run(&mut baseline_cluster, ETCD_NAME);
                 }
-                baseline_rounds.push(figures?);
+                baseline_rounds.push(measurements?);
             }
             report.add(case.name, &node_bin_rounds, &baseline_rounds);
         }
@@ -219,14 +222,14 @@ pub fn run_round(
     case: &Case,
     ca_cert: Option<&str>,
     clients: &Clients,
-) -> Result<Vec<Figure>> {
+) -> Result<Vec<Measurement>> {
     for _ in 0..MAX_ROUND_ATTEMPTS {
         let leader = cluster.leader()?;
         reset_peak_memory(&cluster.members)?;
-        let mut figures = (case.run)(&Server::new(cluster, leader, ca_cert, clients))?;
-        figures.push(Cost.figure(PEAK_MEMORY, peak_mb(&cluster.members)?));
+        let mut measurements = (case.run)(&Server::new(cluster, leader, ca_cert, clients))?;
+        measurements.push(Cost.measurement(PEAK_MEMORY, peak_mb(&cluster.members)?));
         if case.is_single_round || cluster.leader()? == leader {
-            return Ok(figures);
+            return Ok(measurements);
         }
     }
     bail!("the leader changed in each of {MAX_ROUND_ATTEMPTS} rounds")

@@ -16,14 +16,13 @@ use serde_json::json;
 use testkit::request;
 use tokio::task::block_in_place;
 use xtask::cli;
-use xtask::{cluster::Member, conclusion::Conclusion};
+use xtask::{cluster::Member, outcome::Outcome};
 
 use super::{
     clients::Clients,
-    figure::{
-        Figure,
+    measurement::{
         Kind::{Cost, Detail, NoisyCost, Plain},
-        PEAK_MEMORY,
+        Measurement, PEAK_MEMORY,
     },
     median,
     puts::{load, measure_puts_during},
@@ -45,7 +44,7 @@ const FLAGS: &[&str] = &["--quota-backend-bytes=-1"];
 const ROUNDS: usize = 3;
 /// Number of clients that put during a step.
 const PUT_CLIENTS: usize = 4;
-/// Time for which puts are measured alone.
+/// Duration of the step that measures puts with no other load.
 const PUTS_ONLY_DURATION: Duration = Duration::from_secs(5);
 /// The delay after a step, to let its background work finish.
 const SETTLE_DELAY: Duration = Duration::from_secs(5);
@@ -56,13 +55,13 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(3600);
 /// After this many entries, both servers have compacted their Raft logs, so a new member needs a snapshot.
 const ENTRIES_UNTIL_LOG_COMPACTION: u64 = 20_000;
 
-/// The name of the figure that most steps report.
-const TIME_FIGURE: &str = "time (s)";
-/// The name of the figure that must be zero for node-bin. It is the only check in a run without a baseline.
-const ELECTIONS_FIGURE: &str = "elections";
+/// The name of the measurement that most steps report.
+const TIME_MEASUREMENT: &str = "time (s)";
+/// The name of the measurement that must be zero for node-bin. It is the only check in a run without a baseline.
+const ELECTIONS_MEASUREMENT: &str = "elections";
 
-/// A step, and its figures.
-type Row = (&'static str, Vec<Figure>);
+/// A row of the results table: the name of a step and its measurements.
+type Row = (&'static str, Vec<Measurement>);
 
 /// Runs the benchmark.
 pub fn bench(options: &cli::Store, binaries: &Binaries, report: &mut Report) -> Result<()> {
@@ -78,22 +77,24 @@ pub fn bench(options: &cli::Store, binaries: &Binaries, report: &mut Report) -> 
         "{} keys with {} bytes each",
         options.keys, options.value_bytes
     );
-    let mut baseline_figures = baseline_rows.into_iter().map(|(_, figures)| figures);
-    for (step, node_bin_figures) in node_bin_rows {
-        if let Some(elections) = node_bin_figures
+    let mut baseline_measurements = baseline_rows
+        .into_iter()
+        .map(|(_, measurements)| measurements);
+    for (step, node_bin_measurements) in node_bin_rows {
+        if let Some(elections) = node_bin_measurements
             .iter()
-            .find(|figure| figure.name == ELECTIONS_FIGURE)
+            .find(|measurement| measurement.name == ELECTIONS_MEASUREMENT)
         {
-            let conclusion = match elections.value == 0.0 {
-                true => Conclusion::Passed,
-                false => Conclusion::Failed,
+            let outcome = match elections.value == 0.0 {
+                true => Outcome::Passed,
+                false => Outcome::Failed,
             };
-            report.record_check(conclusion, format!("{step}: {} elections", elections.value));
+            report.record_check(outcome, format!("{step}: {} elections", elections.value));
         }
         report.add(
             step,
-            &[node_bin_figures],
-            baseline_figures.next().as_slice(),
+            &[node_bin_measurements],
+            baseline_measurements.next().as_slice(),
         );
     }
     Ok(())
@@ -117,9 +118,9 @@ fn measure(binary: &Path, options: &cli::Store, clients: &Clients) -> Result<Vec
             let seconds = started.elapsed().as_secs_f64();
             sleep(SETTLE_DELAY);
             Ok(vec![
-                NoisyCost.figure(TIME_FIGURE, seconds),
+                NoisyCost.measurement(TIME_MEASUREMENT, seconds),
                 memory_afterwards(cluster)?,
-                Cost.figure("data directory (MB)", disk_mb(cluster)?),
+                Cost.measurement("data directory (MB)", disk_mb(cluster)?),
             ])
         })?;
         // The allocator frees the rest of the load's memory during later work. That peak must not be attributed to the
@@ -134,12 +135,12 @@ fn measure(binary: &Path, options: &cli::Store, clients: &Clients) -> Result<Vec
         steps.restart()?;
 
         steps.run("puts only", |_| {
-            let mut figures = measure_with_puts(url, || {
+            let mut measurements = measure_with_puts(url, || {
                 sleep(PUTS_ONLY_DURATION);
                 Ok(())
             })?;
-            figures.retain(|figure| figure.name != TIME_FIGURE);
-            Ok(figures)
+            measurements.retain(|measurement| measurement.name != TIME_MEASUREMENT);
+            Ok(measurements)
         })?;
         steps.run("snapshot to a client during puts", |_| {
             measure_with_puts(url, || receive_snapshot(clients, url))
@@ -160,9 +161,9 @@ fn measure(binary: &Path, options: &cli::Store, clients: &Clients) -> Result<Vec
         })?;
         steps.run("defragmentation during puts", |cluster| {
             let defragment = || Ok(block_on(client.call(DefragmentRequest {})).map(drop)?);
-            let mut figures = measure_with_puts(url, defragment)?;
-            figures.push(Cost.figure("data directory (MB)", disk_mb(cluster)?));
-            Ok(figures)
+            let mut measurements = measure_with_puts(url, defragment)?;
+            measurements.push(Cost.measurement("data directory (MB)", disk_mb(cluster)?));
+            Ok(measurements)
         })?;
         Ok(steps.rows)
     })
@@ -176,20 +177,20 @@ struct StepRunner<'a> {
 }
 
 impl StepRunner<'_> {
-    /// Runs a step, and adds the member's peak memory and the number of elections to its figures.
+    /// Runs a step, and adds the member's peak memory and the number of elections to its measurements.
     fn run(
         &mut self,
         name: &'static str,
-        step: impl FnOnce(&mut Cluster) -> Result<Vec<Figure>>,
+        step: impl FnOnce(&mut Cluster) -> Result<Vec<Measurement>>,
     ) -> Result<()> {
         eprintln!("{name} …");
         let term = || anyhow::Ok(block_on(self.client.call(StatusRequest {}))?.raft_term);
         reset_peak_memory(&self.cluster.members)?;
         let before = term()?;
-        let mut figures = step(self.cluster).with_context(|| name.to_owned())?;
-        figures.push(Cost.figure(PEAK_MEMORY, peak_mb(&self.cluster.members)?));
-        figures.push(Detail.figure(ELECTIONS_FIGURE, (term()? - before) as f64));
-        self.rows.push((name, figures));
+        let mut measurements = step(self.cluster).with_context(|| name.to_owned())?;
+        measurements.push(Cost.measurement(PEAK_MEMORY, peak_mb(&self.cluster.members)?));
+        measurements.push(Detail.measurement(ELECTIONS_MEASUREMENT, (term()? - before) as f64));
+        self.rows.push((name, measurements));
         Ok(())
     }
 
@@ -206,49 +207,49 @@ impl StepRunner<'_> {
             times.push(started.elapsed().as_secs_f64());
             peak = peak.max(peak_mb(&cluster.members)?);
         }
-        let figures = vec![
-            Cost.figure(TIME_FIGURE, median(times)),
+        let measurements = vec![
+            Cost.measurement(TIME_MEASUREMENT, median(times)),
             memory_afterwards(cluster)?,
-            Cost.figure(PEAK_MEMORY, peak),
+            Cost.measurement(PEAK_MEMORY, peak),
         ];
-        self.rows.push(("restart after kill -9", figures));
+        self.rows.push(("restart after kill -9", measurements));
         // The first request may still use the old connection.
         eventually(SETTLE_DELAY, || block_on(self.client.revision()).map(drop))
     }
 }
 
-fn memory_afterwards(cluster: &Cluster) -> Result<Figure> {
+fn memory_afterwards(cluster: &Cluster) -> Result<Measurement> {
     let mb = resident_bytes(&cluster.members[0])? / 1e6;
-    Ok(NoisyCost.figure("memory afterwards (MB)", mb))
+    Ok(NoisyCost.measurement("memory afterwards (MB)", mb))
 }
 
 /// Returns the median duration of `work`.
-fn measure_median_time(work: impl Fn() -> Result<()>) -> Result<Vec<Figure>> {
+fn measure_median_time(work: impl Fn() -> Result<()>) -> Result<Vec<Measurement>> {
     let round = |_| {
         let started = Instant::now();
         work().map(|()| started.elapsed().as_secs_f64())
     };
     let times = (0..ROUNDS).map(round).collect::<Result<_>>()?;
-    Ok(vec![Cost.figure(TIME_FIGURE, median(times))])
+    Ok(vec![Cost.measurement(TIME_MEASUREMENT, median(times))])
 }
 
 /// Measures the duration of `work`, and the puts that run concurrently with it.
-fn measure_with_puts(url: &str, work: impl FnOnce() -> Result<()>) -> Result<Vec<Figure>> {
+fn measure_with_puts(url: &str, work: impl FnOnce() -> Result<()>) -> Result<Vec<Measurement>> {
     let stats = block_on(measure_puts_during(url, PUT_CLIENTS, async {
         block_in_place(work)
     }))?;
     Ok(vec![
-        NoisyCost.figure(TIME_FIGURE, stats.seconds),
+        NoisyCost.measurement(TIME_MEASUREMENT, stats.seconds),
         // etcd responds to almost no puts during a defragmentation.
-        Plain.figure("puts per second", stats.puts_per_second),
-        NoisyCost.figure("p99 put latency (ms)", stats.p99_us / 1e3),
+        Plain.measurement("puts per second", stats.puts_per_second),
+        NoisyCost.measurement("p99 put latency (ms)", stats.p99_us / 1e3),
     ])
 }
 
 /// Receives a snapshot.
 fn receive_snapshot(clients: &Clients, url: &str) -> Result<()> {
     let load = json!({ "load": "snapshot", "url": url });
-    clients.start(&load)?.wait_for_figures().map(drop)
+    clients.start(&load)?.wait_for_measurements().map(drop)
 }
 
 fn read_keys(client: &Client) -> Result<()> {
@@ -269,12 +270,12 @@ fn catch_up_learner(
     cluster: &mut Cluster,
     learner: Member,
     client: &Client,
-) -> Result<Vec<Figure>> {
+) -> Result<Vec<Measurement>> {
     let add = request::add_learner(&learner.peer_url);
     let revision = block_on(client.revision())?;
     let learner_client = Client::lazy(&learner.client_url)?;
     let id = block_on(client.call(add))?.member.unwrap_or_default().id;
-    let mut figures = measure_with_puts(&client.endpoint, || {
+    let mut measurements = measure_with_puts(&client.endpoint, || {
         cluster.join(learner)?;
         eventually(STEP_TIMEOUT, || match block_on(learner_client.revision()) {
             Ok(learner_revision) if learner_revision >= revision => Ok(Ok(())),
@@ -285,12 +286,12 @@ fn catch_up_learner(
             Err(error) => bail!("the learner is not at {revision}: {error:#}"),
         })?
     })?;
-    figures.push(Detail.figure(
+    measurements.push(Detail.measurement(
         "the learner's peak memory (MB)",
         peak_mb([&cluster.members[1]])?,
     ));
     let received = cluster.members[1].metric("etcd_network_snapshot_receive_success");
-    figures.push(Detail.figure(
+    measurements.push(Detail.measurement(
         "snapshots that it has received",
         received.unwrap_or_default(),
     ));
@@ -298,7 +299,7 @@ fn catch_up_learner(
     cluster.wipe(1)?;
     cluster.members.truncate(1);
     block_on(client.call(MemberRemoveRequest { id }))?;
-    Ok(figures)
+    Ok(measurements)
 }
 
 /// Disk space of the data directory, in MB.

@@ -30,7 +30,7 @@ use std::{
 use anyhow::{Context, Result, bail};
 use kvstore::pb::etcdserverpb::StatusRequest;
 use xtask::cli;
-use xtask::conclusion::Conclusion;
+use xtask::outcome::Outcome;
 
 use self::{
     container::Container,
@@ -139,19 +139,19 @@ pub fn bench(
         let mut violations = node_bin_result.violations(options.strictness());
         if let Some(baseline) = &baseline {
             let baseline_result = run(baseline.name, &baseline.binary)?;
-            baseline_rounds.push(baseline_result.figures());
+            baseline_rounds.push(baseline_result.measurements());
             if baseline.name != ETCD_NAME && options.strictness() == Strictness::Full {
                 violations.extend(node_bin_result.throughput_regression(&baseline_result));
             }
         }
-        report.record(&name, &[node_bin_result.figures()], &baseline_rounds);
-        let conclusion = match violations.is_empty() {
-            true => Conclusion::Passed,
-            false => Conclusion::Failed,
+        report.record(&name, &[node_bin_result.measurements()], &baseline_rounds);
+        let outcome = match violations.is_empty() {
+            true => Outcome::Passed,
+            false => Outcome::Failed,
         };
         let violations = violations.join("; ");
-        println!("  {conclusion}  {violations}");
-        report.record_check(conclusion, format!("{name}: {violations}"));
+        println!("  {outcome}  {violations}");
+        report.record_check(outcome, format!("{name}: {violations}"));
     }
     Ok(())
 }
@@ -209,7 +209,7 @@ fn run_overload_case(
         let (peak_mb, mut member_loss) = monitor_members(cluster, options.duration);
         let busy_stats = member_loss
             .is_none()
-            .then(|| clients.wait_for_figures())
+            .then(|| clients.wait_for_measurements())
             .transpose()?;
         drop(clients);
         let observations = observers.finish()?;

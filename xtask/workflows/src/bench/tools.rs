@@ -5,7 +5,7 @@ use std::{path::Path, time::Instant};
 
 use anyhow::Result;
 
-use super::{figure::Kind::Cost, puts::load, report::Report, rounds::Binaries};
+use super::{measurement::Kind::Cost, puts::load, report::Report, rounds::Binaries};
 use crate::{
     client::block_on,
     cluster::Cluster,
@@ -51,10 +51,10 @@ pub fn bench(binaries: &Binaries, report: &mut Report) -> Result<()> {
         let mut etcd_rounds = Vec::new();
         for _ in 0..RUNS {
             node_bin_rounds.push(vec![
-                Cost.figure("time (ms)", run_time_ms(&server, &node_bin_args)?),
+                Cost.measurement("time (ms)", run_time_ms(&server, &node_bin_args)?),
             ]);
             etcd_rounds.push(vec![
-                Cost.figure("time (ms)", run_time_ms(etcd_tool, args)?),
+                Cost.measurement("time (ms)", run_time_ms(etcd_tool, args)?),
             ]);
         }
         report.add(title, &node_bin_rounds, &etcd_rounds);

@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use testkit::request;
 
-use super::{figure::Kind::Plain, report::Report, rounds::Binaries};
+use super::{measurement::Kind::Plain, report::Report, rounds::Binaries};
 use crate::{
     client::{Client, block_on},
     cluster::Cluster,
@@ -37,11 +37,11 @@ pub fn bench(case_filter: &str, binaries: &Binaries, report: &mut Report) -> Res
     let added_instructions = instructions_per_range(&binaries.server()?, DISPATCH)?
         - instructions_per_range(baseline, DISPATCH)?;
     let total = instructions_per_range(baseline, CONNECTION)?;
-    let figures = vec![
-        Plain.figure("instructions per serializable range", total),
-        Plain.figure("instructions added by counting", added_instructions),
+    let measurements = vec![
+        Plain.measurement("instructions per serializable range", total),
+        Plain.measurement("instructions added by counting", added_instructions),
     ];
-    report.add("counting", &[figures], &[]);
+    report.add("counting", &[measurements], &[]);
     report.require(
         added_instructions <= total * OVERHEAD_MAX,
         "counting adds at most 1% to a serializable range",

@@ -12,9 +12,9 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 
 use super::{
-    figure::{
-        Figure,
+    measurement::{
         Kind::{Cost, Detail, Plain},
+        Measurement,
     },
     report::Report,
 };
@@ -43,14 +43,14 @@ pub fn bench(report: &mut Report) -> Result<()> {
             let run = |process: &mut BackgroundProcess| {
                 process.write_line(&format!("{size} {window} {}", RUN_DURATION.as_millis()))?;
                 let response = process.read_line()?;
-                parse_figures(&response).with_context(|| format!("no figures in `{response}`"))
+                parse_measurements(&response).with_context(|| format!("no figures in `{response}`"))
             };
             let mut transport_rounds = Vec::new();
             let mut etcd_rounds = Vec::new();
             for _ in 0..ROUNDS {
-                let mut figures = run(&mut transport)?;
-                figures.push(Plain.figure("raw TCP (µs)", run(&mut tcp)?[0].value));
-                transport_rounds.push(figures);
+                let mut measurements = run(&mut transport)?;
+                measurements.push(Plain.measurement("raw TCP (µs)", run(&mut tcp)?[0].value));
+                transport_rounds.push(measurements);
                 etcd_rounds.extend(etcd.as_mut().map(run).transpose()?);
             }
             report.add(
@@ -63,15 +63,15 @@ pub fn bench(report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-/// Parses a response into per-message costs. The first figure is the time.
-fn parse_figures(response: &str) -> Option<Vec<Figure>> {
+/// Parses a response into per-message costs. The first measurement is the time.
+fn parse_measurements(response: &str) -> Option<Vec<Measurement>> {
     let response: Value = serde_json::from_str(response).ok()?;
     let messages = response["messages"].as_f64().filter(|count| *count > 0.0)?;
     let per_message = |name: &str| Some(response[name].as_f64()? / messages);
     Some(vec![
-        Cost.figure("time (µs)", per_message("ns")? / 1e3),
-        Detail.figure("CPU time (µs)", per_message("cpu_ns")? / 1e3),
-        Detail.figure("allocations", per_message("allocs")?),
+        Cost.measurement("time (µs)", per_message("ns")? / 1e3),
+        Detail.measurement("CPU time (µs)", per_message("cpu_ns")? / 1e3),
+        Detail.measurement("allocations", per_message("allocs")?),
     ])
 }
 
@@ -88,16 +88,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_are_per_message() {
-        let parsed = parse_figures(r#"{"messages":4,"ns":400,"cpu_ns":600,"allocs":2}"#).unwrap();
+    fn time_cpu_and_allocations_are_reported_per_message() {
+        let parsed =
+            parse_measurements(r#"{"messages":4,"ns":400,"cpu_ns":600,"allocs":2}"#).unwrap();
         assert!(
             parsed
                 .iter()
-                .map(|figure| figure.value)
+                .map(|measurement| measurement.value)
                 .eq([0.1, 0.15, 0.5])
         );
-        assert!(parse_figures(r#"{"messages":0,"ns":400,"cpu_ns":600,"allocs":2}"#).is_none());
-        assert!(parse_figures("").is_none());
+        assert!(parse_measurements(r#"{"messages":0,"ns":400,"cpu_ns":600,"allocs":2}"#).is_none());
+        assert!(parse_measurements("").is_none());
     }
 
     #[test]

@@ -27,7 +27,7 @@ use transport_http::{
 };
 
 use self::forms::{
-    Form, REVOKED,
+    CertificateCase, REVOKED,
     lists::{self, RevocationList},
 };
 use crate::{
@@ -139,7 +139,7 @@ impl Fixture {
         etcd: &GoEtcd,
         peer: &Path,
         server: &Path,
-        forms: &[Form],
+        forms: &[CertificateCase],
     ) -> Result<Fixture> {
         let create_subdir = |name| {
             let path = dir.join(name);
@@ -204,7 +204,7 @@ impl Fixture {
     }
 
     /// Presents a certificate form, and returns the results that differ from the expected ones.
-    async fn check_form(&mut self, form: &Form) -> Result<Vec<String>> {
+    async fn check_form(&mut self, form: &CertificateCase) -> Result<Vec<String>> {
         write(&self.under_test.certs.certificate, &form.chain)?;
         write(&self.under_test.certs.key, &form.key)?;
         sleep(MAX_RELOAD_DELAY).await;

@@ -32,7 +32,7 @@
 //! - has more errors than on etcd; requests time out 12 s after the mix starts;
 //! - has a maximum wait of more than twice that on etcd, plus a second. Such a mix gets three attempts.
 //!
-//! A failure prints the mix, the figures of both servers, and the command that reproduces it. `--short` allows ten
+//! A failure prints the mix, the measurements of both servers, and the command that reproduces it. `--short` allows ten
 //! seconds instead of one, and times out after 30 s. Use an optimised server for all other runs.
 
 mod mix;
@@ -180,7 +180,7 @@ impl Comparison {
         Ok(report(&mix, verdict, table, &retry_notes))
     }
 
-    /// Returns the verdict, and the figures of both servers as a table.
+    /// Returns the verdict, and the measurements of both servers as a table.
     fn run_once(&self, mix: &Mix) -> Result<(MixVerdict, String)> {
         // etcd does not adapt to a limit. Without one, its peak memory shows how much it needs.
         let etcd = servers::run(&self.etcd, MemoryLimit::None, mix);
@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_fails_if_any_mix_fails_or_all_are_inconclusive() {
+    fn a_run_fails_if_any_client_mix_fails_or_all_are_inconclusive() {
         use MixOutcome::*;
         let run = |outcomes: [MixOutcome; 2]| summarize((0..).zip(outcomes).collect());
         run([Passed, Inconclusive]).unwrap();

@@ -40,7 +40,7 @@ const PROGRESS_INTERVAL: usize = 50;
 /// Runs the cases whose names contain `filter`, and lists every difference.
 pub fn compare(node_bin: &Path, etcd: &GoEtcd, filter: &str) -> Result<()> {
     if sandbox::is_inside() {
-        return deployments::run_trial(&etcd.etcd);
+        return deployments::run_case(&etcd.etcd);
     }
     deployments::compare(node_bin, filter)?;
     misplaced::compare(node_bin, &etcd.etcd, filter)?;

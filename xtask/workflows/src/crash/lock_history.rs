@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_holder_may_increment_and_only_by_one() {
+    fn only_the_lock_holder_may_increment_the_counter_and_only_by_one() {
         let initial_events = [enqueue(2, "a"), enqueue(3, "b"), increment(5, 1, "a")];
         let replay_with = |events: &[Event]| replay(&[&initial_events, events].concat()).map(drop);
         replay_with(&[release(6, "a"), increment(7, 2, "b")]).unwrap();

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_are_keyed_by_package_and_architecture() {
+    fn dpkg_records_are_keyed_by_package_and_architecture() {
         let status = "Package: a\nArchitecture: amd64\nVersion: 1\n\n\
                       Package: b\nVersion: 2\n\nNot a record\n";
         let records = parse(status);

@@ -397,12 +397,12 @@ fn followers_partitioned(operator: &mut Operator<'_, '_>) -> Result<()> {
         "--sample={seconds}s --restart={}",
         operator.member_name(LEADER)
     );
-    let has_answer =
+    let has_restart_verdict =
         |expected: &'static str| move |report: &Value| (report["answer"] == expected).then_some(());
     if operator.has_layout(Layout::Forwarded) {
-        return operator.poll_doctor(&restart_options, has_answer("unknown"));
+        return operator.poll_doctor(&restart_options, has_restart_verdict("unknown"));
     }
-    operator.poll_doctor(&restart_options, has_answer("yes"))?;
+    operator.poll_doctor(&restart_options, has_restart_verdict("yes"))?;
     let pairs: Vec<_> = operator
         .other_members(LEADER)
         .into_iter()
@@ -413,7 +413,7 @@ fn followers_partitioned(operator: &mut Operator<'_, '_>) -> Result<()> {
         (report["answer"] != "yes" && report["why"].to_string().contains("between")).then_some(())
     })?;
     operator.deployment.heal();
-    operator.poll_doctor(&restart_options, has_answer("yes"))?;
+    operator.poll_doctor(&restart_options, has_restart_verdict("yes"))?;
     operator.deployment.cluster.members[LEADER].kill();
     eventually(WAIT_TIMEOUT, || {
         block_on(

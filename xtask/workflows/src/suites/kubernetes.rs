@@ -89,7 +89,7 @@ pub fn kubernetes(
         .into_iter()
         .map(|(name, _, results)| (name, results))
         .collect();
-    runner::conclude(&rows, &dir)?;
+    runner::summarize(&rows, &dir)?;
     if filter.is_empty() && sample.is_none() {
         ensure!(
             packages_without_starts.is_empty(),

@@ -1,4 +1,5 @@
-//! A release of etcd's tests: the directory with the binaries that they start, and the settings that they run with.
+//! The environment for running the test suites of one etcd release: the directory of binaries that the tests start, and
+//! the server settings that they use.
 
 use std::{
     fs,

@@ -12,7 +12,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-use xtask::conclusion::Conclusion;
+use xtask::outcome::Outcome;
 
 use super::{
     binary::failure_reason,
@@ -84,23 +84,23 @@ pub fn robustness(
     rounds: Option<usize>,
     use_etcd: bool,
 ) -> Result<()> {
-    let tests = Release::new(release, &format!("{release}-robustness"))?;
+    let test_suite = Release::new(release, &format!("{release}-robustness"))?;
     let server = match use_etcd {
         true => gofail::build_server(release)?,
         false => build_server()?,
     };
     // A later build must not replace the server between two rounds.
-    let copy = tests.dir.join("server");
+    let copy = test_suite.dir.join("server");
     fs::copy(server, &copy).context("cannot copy the server")?;
-    tests.link("etcd", &copy)?;
-    tests.link(
+    test_suite.link("etcd", &copy)?;
+    test_suite.link(
         "etcd-last-release",
         &gofail::build_server(previous_release)?,
     )?;
-    tests.link("etcdctl", &GoEtcd::obtain(release)?.etcdctl)?;
-    let binary = tests.build("robustness")?;
+    test_suite.link("etcdctl", &GoEtcd::obtain(release)?.etcdctl)?;
+    let binary = test_suite.build("robustness")?;
     // The data of failed scenarios would fill the disk, run after run.
-    let _ = fs::remove_dir_all(tests.dir.join(FAILED_DIR));
+    let _ = fs::remove_dir_all(test_suite.dir.join(FAILED_DIR));
 
     let mut results = Vec::new();
     let rounds = rounds.unwrap_or(DEFAULT_ROUNDS);
@@ -117,7 +117,7 @@ pub fn robustness(
                 Ok(output) => {
                     let mut scenarios = parse_scenarios(&output, test);
                     for scenario in &mut scenarios {
-                        scenario.replay(&tests.dir.join(FAILED_DIR), test);
+                        scenario.replay(&test_suite.dir.join(FAILED_DIR), test);
                     }
                     results.extend(scenarios);
                 }
@@ -152,32 +152,32 @@ pub fn robustness(
     );
     let passed = count(&results, ScenarioResult::Passed);
     let failed = count(&results, ScenarioResult::Failed);
-    match conclusion(&results) {
+    match overall_outcome(&results) {
         _ if results.is_empty() => bail!("no scenario has such a name"),
-        Conclusion::Passed => {
+        Outcome::Passed => {
             println!(
                 "passed: {passed} of {} scenarios were decided",
                 results.len()
             );
             Ok(())
         }
-        Conclusion::Skipped => workspace::skip("no scenario was decided".into()),
-        Conclusion::Failed => bail!(
+        Outcome::Skipped => workspace::skip("no scenario was decided".into()),
+        Outcome::Failed => bail!(
             "{failed} scenarios failed; their output and data are in {}",
-            tests.dir.display()
+            test_suite.dir.display()
         ),
     }
 }
 
 /// On a small machine, most runs leave some scenarios undecided. But a run that decides none proves nothing.
-fn conclusion(results: &[Scenario]) -> Conclusion {
+fn overall_outcome(results: &[Scenario]) -> Outcome {
     match (
         count(results, ScenarioResult::Failed),
         count(results, ScenarioResult::Passed),
     ) {
-        (0, 0) => Conclusion::Skipped,
-        (0, _) => Conclusion::Passed,
-        _ => Conclusion::Failed,
+        (0, 0) => Outcome::Skipped,
+        (0, _) => Outcome::Passed,
+        _ => Outcome::Failed,
     }
 }
 
@@ -450,18 +450,18 @@ FAIL
     }
 
     #[test]
-    fn a_run_passes_only_if_it_has_decided_a_scenario() {
+    fn a_run_passes_only_if_a_scenario_passed_and_none_failed() {
         use ScenarioResult::{Failed, Passed, Skipped, Undecided};
         for (verdicts, expected) in [
-            ([Undecided, Skipped], Conclusion::Skipped),
-            ([Undecided, Passed], Conclusion::Passed),
-            ([Failed, Passed], Conclusion::Failed),
+            ([Undecided, Skipped], Outcome::Skipped),
+            ([Undecided, Passed], Outcome::Passed),
+            ([Failed, Passed], Outcome::Failed),
         ] {
             let results = verdicts.map(|verdict| Scenario {
                 verdict,
                 ..Scenario::aborted(TEST, String::new())
             });
-            assert_eq!(conclusion(&results), expected);
+            assert_eq!(overall_outcome(&results), expected);
         }
     }
 

@@ -93,7 +93,7 @@ pub fn run(binary: &TestBinary, suite: &str, filter: &str, sample: Option<u64>) 
 }
 
 /// Prints a table with one row per suite, and fails if any test failed. `dir` is where the logs are.
-pub fn conclude(suites: &[(&str, Results)], dir: &Path) -> Result<()> {
+pub fn summarize(suites: &[(&str, Results)], dir: &Path) -> Result<()> {
     println!("\n          passed  at second try  failed  skipped  not applicable");
     let mut passes = 0;
     let mut failures = 0;

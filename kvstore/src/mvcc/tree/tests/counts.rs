@@ -1,4 +1,4 @@
-//! Compares counts with a plain scan, in an index that has several shelves.
+//! Compares counts with a plain scan, in an index that has several inner nodes.
 
 use std::ops::ControlFlow;
 
@@ -9,7 +9,7 @@ use crate::mvcc::{
     block::BLOCK_KEYS_MAX,
     history::placeholder_shape,
     index::{BelowFloor, Index},
-    tree::{SHELF_BLOCKS_MAX, Tree},
+    tree::{INNER_NODE_BLOCKS_MAX, Tree},
 };
 
 const KEYS: u32 = 1500;
@@ -24,7 +24,7 @@ pub(super) fn count(index: &Index, interval: KeyInterval<'_>, end: Revision) -> 
     (keys.unwrap(), total)
 }
 
-/// Three of these keys fill a block, so that a few hundred fill a shelf.
+/// Three of these keys fill a block, so that a few hundred fill an inner node.
 fn long_key(number: u32) -> Vec<u8> {
     [&number.to_be_bytes()[..], &[0; 2500]].concat()
 }
@@ -81,7 +81,7 @@ proptest! {
     ) {
         let index = Index::new(Tree::default());
         apply_step(&index, &Step::Put(0, KEYS * 2 / 3, 7), 2);
-        prop_assert!(index.with_tree(2, |tree| tree.shelves.len()).unwrap() > 2);
+        prop_assert!(index.with_tree(2, |tree| tree.inner_nodes.len()).unwrap() > 2);
         for ((step, reads), main) in steps.iter().zip(3..) {
             apply_step(&index, step, main);
             for &(from, to, revisions_back, sub) in reads {
@@ -104,7 +104,7 @@ proptest! {
 
 #[test]
 fn a_count_visits_only_boundary_blocks_and_blocks_that_gained_or_lost_keys() {
-    let keys = 4 * SHELF_BLOCKS_MAX * BLOCK_KEYS_MAX;
+    let keys = 4 * INNER_NODE_BLOCKS_MAX * BLOCK_KEYS_MAX;
     let index = Index::new(Tree::default());
     for (main, stride) in [(2, 1), (3, 100)] {
         for key in (0..keys as u32).step_by(stride) {
@@ -116,7 +116,7 @@ fn a_count_visits_only_boundary_blocks_and_blocks_that_gained_or_lost_keys() {
         }
     }
     let rest = KeyInterval::From(&5u32.to_be_bytes());
-    let one_descent = SHELF_BLOCKS_MAX + BLOCK_KEYS_MAX;
+    let one_descent = INNER_NODE_BLOCKS_MAX + BLOCK_KEYS_MAX;
     let (key_count, work) = count(&index, rest, Revision::after(2));
     assert_eq!(key_count, keys - 5);
     assert!(work <= one_descent, "{work}");

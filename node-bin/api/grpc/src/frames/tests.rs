@@ -25,7 +25,7 @@ fn framed(length: u32, message: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn responses_are_split_at_their_prefixes() {
+fn responses_are_split_into_messages_by_their_length_prefixes() {
     let mut frames = Bytes::from([framed(2, b"ab"), framed(0, b""), framed(3, b"cd")].concat());
     assert_eq!(split_first(&mut frames).unwrap(), "ab");
     assert_eq!(split_first(&mut frames).unwrap(), "");
@@ -125,7 +125,7 @@ async fn only_unary_requests_time_out_before_their_first_byte() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_large_request_at_a_router_waits_for_memory() {
+async fn an_exhausted_memory_budget_rejects_a_large_request_but_not_a_small_one() {
     let account = InFlight::default().local_account();
     let (mut head, ()) = http::Request::new(()).into_parts();
     head.extensions.insert(account.clone());

@@ -113,7 +113,7 @@ fn a_flood_of_distinct_sources_is_kept_for_15_minutes_in_less_than_8_mb() {
 }
 
 #[test]
-fn no_request_is_lost_while_threads_flush_and_slots_rotate() {
+fn the_load_meter_counts_every_request_during_concurrent_updates_and_rotation() {
     let now = Instant::now();
     let meter = LoadMeter::new(now);
     thread::scope(|scope| {

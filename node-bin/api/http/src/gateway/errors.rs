@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_member_that_announces_3_5_adds_the_fields_of_that_version() {
+    async fn gateway_errors_use_the_etcd_3_5_format_if_the_announced_version_is_3_5() {
         let error = ServerError::NoLeader;
         let text = "etcdserver: no leader";
         let unary = async |format: ErrorFormat| {

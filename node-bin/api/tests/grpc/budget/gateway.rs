@@ -20,7 +20,7 @@ async fn gateway_post(server: &Server, path: &str, body: &str) -> String {
 }
 
 #[tokio::test]
-async fn an_http1_put_waits_for_the_window_but_idle_clients_and_urgent_rpcs_do_not() {
+async fn the_in_flight_limit_delays_http1_puts_but_not_idle_clients_or_urgent_rpcs() {
     let server = Server::with_small_budget(NEVER, NEVER).await;
     let window_permits = server.exhaust_budget(Kind::Proposal);
     let other_requests = async {

@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_waiter_is_removed_once() {
+    fn removing_a_waiter_that_has_already_left_the_queue_returns_none() {
         let mut queue = FairQueue::new();
         let tickets = [1, 1, 2].map(|client| queue.push(client, 0, 1, client));
         assert_eq!(queue.remove(tickets[2]), Some(2));

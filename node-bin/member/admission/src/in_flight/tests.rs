@@ -30,7 +30,7 @@ fn try_get_permit(acquire: &mut Acquire) -> Option<Permit> {
 }
 
 #[tokio::test]
-async fn one_account_cannot_hold_the_entire_budget() {
+async fn one_client_cannot_hold_the_entire_memory_budget() {
     let [greedy, other] = accounts();
     let mut held: Vec<_> = std::iter::from_fn(|| greedy.try_acquire(Kind::Answer, MIB)).collect();
     assert_eq!(held.len(), 8);
@@ -42,7 +42,7 @@ async fn one_account_cannot_hold_the_entire_budget() {
 }
 
 #[tokio::test]
-async fn a_kind_keeps_its_reserve_and_can_use_memory_that_another_releases() {
+async fn requests_keep_a_memory_reserve_and_can_use_memory_released_by_responses() {
     let [large, other, light] = accounts();
     let huge = large.try_acquire(Kind::Answer, 100 * MIB).unwrap();
     let _small = light.try_acquire(Kind::Answer, QUIET_BYTES - 1).unwrap();
@@ -101,7 +101,7 @@ async fn a_small_proposal_overtakes_large_ones_on_the_same_connection() {
 }
 
 #[tokio::test]
-async fn urgent_and_uncounted_proposals_bypass_a_full_window() {
+async fn urgent_proposals_and_small_ones_from_idle_clients_bypass_the_in_flight_limit() {
     let [busy, light] = accounts();
     let try_acquire = |account: &Account, bytes, is_urgent| {
         let permit = account
@@ -146,7 +146,7 @@ async fn a_client_stalls_only_if_it_makes_no_progress_while_others_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_holder_stalls_only_if_it_makes_no_progress_while_it_blocks_others() {
+async fn a_client_holding_memory_stalls_only_if_it_blocks_others_without_progress() {
     let second = Duration::from_secs(1);
     let [holder, other] = accounts();
     let is_blocking = Arc::new(AtomicBool::new(false));
@@ -174,7 +174,7 @@ async fn a_holder_stalls_only_if_it_makes_no_progress_while_it_blocks_others() {
 }
 
 #[test]
-fn load_shedding_rejects_large_accounts_first_and_urgent_requests_last() {
+fn load_shedding_rejects_heavy_clients_first_and_urgent_requests_last() {
     let [large, other, small] = accounts();
     let mut permits = vec![small.charge(Kind::Arrived, MIB / 4)];
     let mut admitted_after = |account: &Account, bytes| {

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_entry_uses_the_encoding_that_all_members_support() {
+    fn the_cluster_version_entry_is_encoded_as_a_v2_or_v3_request() {
         assert_eq!(
             entry(Encoding::V3, 7, v("3.6.16")),
             b"\xa2\x06\x02\x08\x07\xa2\x51\x07\x0a\x053.6.0"[..]

@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_step_depends_on_the_mode_and_names_both_directories() {
+    fn lost_data_advice_depends_on_self_heal_and_names_the_data_and_wal_dirs() {
         let step = |flag| next_step(&Config::from_flags(&["--data-dir=/d", flag]).unwrap());
         assert!(step("--wal-dir=/w").ends_with("is mounted at /d and /w"));
         assert!(step("--self-heal").contains("contents of /d to a safe place"));

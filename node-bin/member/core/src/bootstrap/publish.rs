@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn all_members_support_the_chosen_encoding() {
+    fn publish_uses_a_v2_or_v3_encoding_that_all_members_support() {
         type Case<'a> = (Option<Version>, &'a [Option<Version>], Option<Encoding>);
         let cases: [Case<'_>; 12] = [
             (None, &[], Some(Encoding::V3)),

@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn adding_counts_the_new_member_as_down() {
+    fn the_quorum_check_for_member_add_counts_the_new_member_as_down() {
         let not_enough_started = Err(MemberError::NotEnoughStartedMembers);
         let unhealthy = Err(MemberError::Unhealthy);
         let cases = [

@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn other_responses_match_etcd() {
+    async fn version_downgrade_404_and_405_peer_responses_match_etcd() {
         let versions = format!(
             r#"{{"etcdserver":"{}","etcdcluster":"not_decided","storage":"unknown"}}"#,
             version::ANNOUNCED

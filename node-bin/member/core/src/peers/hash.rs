@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_distinguished() {
+    fn hash_kv_error_responses_are_parsed_into_distinct_errors() {
         let parse_failure = |status, text: &str| {
             HashKv::parse(StatusCode::from_u16(status).unwrap(), text.as_bytes()).unwrap_err()
         };

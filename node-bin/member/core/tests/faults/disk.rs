@@ -20,7 +20,7 @@ use raft_node::disk::{
 pub(crate) const WAL_DIR: &str = "member/wal";
 /// Directory of the snapshot files.
 pub(crate) const SNAP_DIR: &str = "member/snap";
-/// File of the backend.
+/// Path of the backend database file.
 pub(crate) const STORE_FILE: &str = "member/snap/db";
 
 /// The part of the member that owns a file.
@@ -136,7 +136,8 @@ impl InstrumentedDisk {
 
     /// Cuts the power, unless it has failed already. Returns what the next start finds on the disk.
     pub(crate) fn lose_power(&self) -> FaultDisk {
-        // The lock ensures that no operation is running. A planned power failure occurs during one.
+        // Taking the lock waits for any running disk operation, so this power loss falls between operations. A planned
+        // power loss, in contrast, occurs during an operation.
         let _guard = self.state.lock();
         self.disk.crash()
     }

@@ -9,7 +9,7 @@ use transport_core::ClusterId;
 use crate::{
     data_dir::Conflicts,
     list::MemberList,
-    report::{Response, State, Survey},
+    report::{PeerResponses, Response, State},
 };
 
 /// A starting member, and everything that the listed members have reported to it so far.
@@ -19,7 +19,7 @@ pub(crate) struct AdmissionCheck {
     /// earlier runs and of peers.
     is_pinned: bool,
     /// The latest response from each URL. It is retained when the URL stops responding.
-    last_responses: Survey,
+    last_responses: PeerResponses,
     /// The URLs that this member has seen in its list. Those with a conflict were listed when it was recorded.
     previously_listed: BTreeSet<String>,
     pub conflicts: Conflicts,
@@ -40,7 +40,7 @@ impl AdmissionCheck {
         AdmissionCheck {
             cluster,
             is_pinned,
-            last_responses: Survey::default(),
+            last_responses: PeerResponses::default(),
             previously_listed: BTreeSet::new(),
             conflicts,
         }
@@ -62,14 +62,16 @@ impl AdmissionCheck {
         &mut self,
         list: &MemberList,
         member_urls: &BTreeSet<String>,
-        survey: &Survey,
+        peer_responses: &PeerResponses,
     ) {
         let listed_urls: BTreeSet<_> = list
             .0
             .iter()
             .flat_map(|member| member.urls.clone())
             .collect();
-        let is_serving = survey.running_in(self.cluster).any(|peer| peer.is_admitted);
+        let is_serving = peer_responses
+            .running_in(self.cluster)
+            .any(|peer| peer.is_admitted);
         self.previously_listed
             .extend(self.conflicts.keys().cloned());
         for url in self.previously_listed.difference(&listed_urls) {
@@ -83,12 +85,11 @@ impl AdmissionCheck {
     }
 
     /// Records one round of responses.
-    pub(crate) fn observe(&mut self, list: &MemberList, survey: Survey) {
+    pub(crate) fn observe(&mut self, list: &MemberList, peer_responses: PeerResponses) {
         let local_cluster = self.cluster;
-        let peers = list
-            .0
-            .iter()
-            .filter(|member| survey.response_for(&member.urls).cluster() == Some(local_cluster));
+        let peers = list.0.iter().filter(|member| {
+            peer_responses.response_for(&member.urls).cluster() == Some(local_cluster)
+        });
         let is_majority = 2 * (1 + peers.count()) > list.0.len();
         self.last_responses
             .0
@@ -100,7 +101,7 @@ impl AdmissionCheck {
                 _ => true,
             });
         self.last_responses.0.extend(
-            survey
+            peer_responses
                 .0
                 .into_iter()
                 .filter(|(_, response)| !response.is_missing()),
@@ -188,8 +189,8 @@ impl AdmissionCheck {
 }
 
 /// Whether the process at `url` is a member of `cluster`, or asks to become one.
-fn belongs_to_cluster(survey: &Survey, url: &str, cluster: ClusterId) -> bool {
-    survey
+fn belongs_to_cluster(peer_responses: &PeerResponses, url: &str, cluster: ClusterId) -> bool {
+    peer_responses
         .0
         .get(url)
         .is_some_and(|response| match response.state() {

@@ -13,7 +13,7 @@ use crate::{
     data::DataState,
     error::HealError,
     list::{ListedMember, LoadResult, MemberList},
-    report::{BootstrapTerms, JoinRequest, MemberState, Response, State, Survey},
+    report::{BootstrapTerms, JoinRequest, MemberState, PeerResponses, Response, State},
     stored::StoredMember,
     view::has_started,
 };
@@ -22,9 +22,9 @@ use crate::{
 pub(crate) struct Observation {
     pub settings: MembersFileConfig,
     pub list: LoadResult,
-    pub survey: Survey,
+    pub peer_responses: PeerResponses,
     /// The responses to the ID in the WAL, if the files are intact.
-    pub wal_id_survey: Survey,
+    pub wal_id_responses: PeerResponses,
     /// The listed members' member lists, if the files have other peer URLs.
     pub member_lists: Vec<RemoteCluster>,
     /// The random ID under which this process asks to be added.
@@ -34,7 +34,7 @@ pub(crate) struct Observation {
     /// A cluster that connects to this process, but cannot be reached from here.
     pub unreachable_cluster: Option<ClusterId>,
     /// A cluster that has recently asked for this process's report.
-    pub surveying_cluster: Option<ClusterId>,
+    pub querying_cluster: Option<ClusterId>,
     /// Whether the process has held this list long enough for an existing cluster to connect.
     pub has_listened: bool,
     /// Why `--initial-root-password-file` is unusable.
@@ -51,12 +51,12 @@ impl Observation {
             settings,
             list,
             new_id,
-            survey: Survey::default(),
-            wal_id_survey: Survey::default(),
+            peer_responses: PeerResponses::default(),
+            wal_id_responses: PeerResponses::default(),
             member_lists: Vec::new(),
             earlier_cluster: None,
             unreachable_cluster: None,
-            surveying_cluster: None,
+            querying_cluster: None,
             has_listened: false,
             password_error: None,
         }
@@ -103,7 +103,9 @@ pub(super) fn decide(
 ) -> Result<NextStep, HealError> {
     let known_cluster = local.cluster(config)?;
     if let DataState::OtherUrls(ids, stored_urls) = &local.data
-        && !observation.wal_id_survey.confirms_removal(ids.cluster_id)
+        && !observation
+            .wal_id_responses
+            .confirms_removal(ids.cluster_id)
     {
         return decide_with_other_urls(config, observation, *ids, stored_urls);
     }
@@ -115,7 +117,7 @@ pub(super) fn decide(
         list.0
             .iter()
             .filter(|member| *member != local_entry)
-            .map(|member| observation.survey.response_for(&member.urls))
+            .map(|member| observation.peer_responses.response_for(&member.urls))
     };
     let is_without_data =
         |response: &Response| matches!(response.state(), Some(State::Waiting | State::Empty(_)));
@@ -125,14 +127,17 @@ pub(super) fn decide(
             config.data_dir.clone(),
         ));
     }
-    let Some(cluster) = known_cluster.or(observation.survey.listed_cluster(list)) else {
+    let Some(cluster) = known_cluster.or(observation.peer_responses.listed_cluster(list)) else {
         return Ok(bootstrap_veto(config, local, observation)
             .map_or_else(|| bootstrap(observation, list, local_entry), wait));
     };
-    if let Some(conflict) = observation.survey.describe_other_cluster(list, cluster) {
+    if let Some(conflict) = observation
+        .peer_responses
+        .describe_other_cluster(list, cluster)
+    {
         return Ok(wait(conflict));
     }
-    if observation.survey.has_yielded(cluster) && others().any(Response::is_missing) {
+    if observation.peer_responses.has_yielded(cluster) && others().any(Response::is_missing) {
         return Ok(wait(format!(
             "waiting for all listed members to respond, because cluster {cluster} has seen another cluster at their URLs"
         )));
@@ -188,8 +193,8 @@ fn join_or_heal(
     local_entry: &ListedMember,
     cluster: ClusterId,
 ) -> Result<NextStep, HealError> {
-    let survey = &observation.survey;
-    let states: Vec<_> = survey.running_in(cluster).collect();
+    let peer_responses = &observation.peer_responses;
+    let states: Vec<_> = peer_responses.running_in(cluster).collect();
     let leader = states.iter().find(|state| state.is_confirmed_leader);
     let is_local =
         |member: &&Member| local_entry.matches(member) && local_entry.has_urls(&member.peer_urls);
@@ -202,13 +207,14 @@ fn join_or_heal(
                 cluster_id: cluster,
             };
             let mut members = state.members.clone();
-            members
-                .retain(|member| survey.response_for(&member.peer_urls).cluster() == Some(cluster));
+            members.retain(|member| {
+                peer_responses.response_for(&member.peer_urls).cluster() == Some(cluster)
+            });
             return Ok(NextStep::Join(ids, members));
         }
     }
     let Some(leader) = leader else {
-        return Ok(wait(no_leader_reason(cluster, survey)));
+        return Ok(wait(no_leader_reason(cluster, peer_responses)));
     };
     let is_owner = |member: &&Member| local.wal_ids.is_some_and(|ids| ids.node_id == member.id);
     if let Some(other) = (leader.members.iter().find(is_owner)).filter(|member| !is_local(member)) {
@@ -220,7 +226,7 @@ fn join_or_heal(
         )));
     }
     // The member that has dropped this one may have been down when the removal was confirmed.
-    observation.wal_id_survey.check_not_dropped(cluster)?;
+    observation.wal_id_responses.check_not_dropped(cluster)?;
     let old_member = leader.members.iter().find(is_local);
     let is_healing = local.is_healing
         || old_member
@@ -247,11 +253,11 @@ fn may_start_as(
     entry: &Member,
     source: &MemberState,
 ) -> bool {
-    let survey = &observation.survey;
+    let peer_responses = &observation.peer_responses;
     if entry.id == observation.new_id {
         return true;
     }
-    let states = || survey.running_in(ClusterId(source.cluster));
+    let states = || peer_responses.running_in(ClusterId(source.cluster));
     let mut known_members = states().flat_map(|state| &state.members);
     let has_run = known_members.any(|member| member.id == entry.id && has_started(member))
         || local
@@ -276,23 +282,23 @@ fn may_start_as(
         let mut others = source.members.iter().filter(|other| other.id != entry.id);
         others.all(|other| {
             !matches!(
-                survey.response_for(&other.peer_urls).state(),
+                peer_responses.response_for(&other.peer_urls).state(),
                 None | Some(State::Forcing)
             )
         }) && states().all(|state| state.is_pristine)
     }
 }
 
-fn no_leader_reason(cluster: ClusterId, survey: &Survey) -> String {
-    let mut responses = survey.0.iter();
+fn no_leader_reason(cluster: ClusterId, peer_responses: &PeerResponses) -> String {
+    let mut responses = peer_responses.0.iter();
     match responses.find(|(_, response)| matches!(response, Response::Unsupported(_))) {
         Some((url, _)) => format!(
             "waiting, because the member at {url} does not follow the members file; restart it as node-bin with \
              --members-file, and without --force-new-cluster"
         ),
         None => {
-            let running_members =
-                (survey.0.iter()).filter(|(_, response)| response.cluster() == Some(cluster));
+            let running_members = (peer_responses.0.iter())
+                .filter(|(_, response)| response.cluster() == Some(cluster));
             let urls: Vec<_> = running_members.map(|(url, _)| &**url).collect();
             format!(
                 "waiting for a leader of cluster {cluster}, which needs a majority of its voters (running: \
@@ -333,7 +339,7 @@ fn bootstrap_veto(
             "it has seen cluster {cluster} at {url}, and no empty member there since. List a running member of that \
              cluster or, if it is gone for good, restart this member"
         ))
-    } else if let Some(cluster) = observation.surveying_cluster {
+    } else if let Some(cluster) = observation.querying_cluster {
         format!(
             "waiting, because cluster {cluster} is looking for this member, but none of its members responds at a \
              listed URL; the list must name at least one of its running members"
@@ -348,7 +354,7 @@ fn bootstrap_veto(
 /// Lets the first listed member create the cluster, once all others have agreed.
 fn bootstrap(observation: &Observation, list: &MemberList, local_entry: &ListedMember) -> NextStep {
     let settings = &observation.settings;
-    let survey = &observation.survey;
+    let peer_responses = &observation.peer_responses;
     let terms = BootstrapTerms {
         first: list.0[0].name.clone(),
         restores: settings.snapshot_file.is_some(),
@@ -359,7 +365,7 @@ fn bootstrap(observation: &Observation, list: &MemberList, local_entry: &ListedM
         .iter()
         .filter(|listed_member| *listed_member != local_entry);
     let objections: Vec<_> = others
-        .filter_map(|listed_member| objection(listed_member, list, &terms, survey))
+        .filter_map(|listed_member| objection(listed_member, list, &terms, peer_responses))
         .collect();
     let text = if terms.first != local_entry.name {
         format!(
@@ -385,10 +391,10 @@ fn objection(
     listed_member: &ListedMember,
     list: &MemberList,
     local_terms: &BootstrapTerms,
-    survey: &Survey,
+    peer_responses: &PeerResponses,
 ) -> Option<String> {
     let name = &listed_member.name;
-    let report = match survey.response_for(&listed_member.urls) {
+    let report = match peer_responses.response_for(&listed_member.urls) {
         Response::NoResponse(error) => return Some(format!("{name} does not respond ({error})")),
         Response::Unsupported(_) => return Some(format!("{name} runs without --members-file")),
         Response::Report(report) => report,

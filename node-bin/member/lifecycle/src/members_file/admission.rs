@@ -17,7 +17,7 @@ use crate::{
     decision::admission::AdmissionCheck,
     error::HealError,
     list::{ListedMember, MemberList},
-    report::Survey,
+    report::PeerResponses,
     stored::member_urls,
     view::has_started,
 };
@@ -93,16 +93,17 @@ async fn check_until_admitted(
         // A broken file neither keeps an intact member out of service, nor turns the checks off.
         last_list = mode.file.wait_until_loaded().await.ok().or(last_list);
         let list = last_list.clone().unwrap_or_else(|| stored_list(member));
-        // The deciding survey must start after the quorum has formed, because any member of it may have an objection.
+        // The deciding round of queries must start after the quorum has formed, because any member of the quorum may
+        // have an objection.
         let has_quorum = caught_up.is_cancelled();
-        let survey = Survey::run_from_member(member, Some(&list)).await;
+        let peer_responses = PeerResponses::query_from_member(member, Some(&list)).await;
         if last_list.is_some() {
             // The store is missing members until it has replayed the WAL.
             let mut urls = member_urls(&member.reader.membership());
             urls.extend(mode.checks.lock().stored_urls.iter().cloned());
-            check.dismiss_unlisted(&list, &urls, &survey);
+            check.dismiss_unlisted(&list, &urls, &peer_responses);
         }
-        check.observe(&list, survey);
+        check.observe(&list, peer_responses);
         if saved_conflicts != check.conflicts
             && save_conflicts(mode, member, check.conflicts.clone()).await
         {

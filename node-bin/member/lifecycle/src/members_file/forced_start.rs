@@ -18,7 +18,7 @@ use crate::{
     error::HealError,
     list::ListFile,
     listener::{LISTEN_DURATION, PassiveListener},
-    report::{Report, Response, State, Survey},
+    report::{PeerResponses, Report, Response, State},
     stored::StoredMember,
 };
 
@@ -54,16 +54,16 @@ pub async fn check_forced_start(
     listener.set_report(Some(report.json()));
     let security = PeerSecurity::load(config, &Default::default(), network)?;
     let peers = PeerClient::new(Client::with_connector(security.connector(), timeout), None);
-    let survey_loop = async {
+    let query_loop = async {
         // Keep announcing after a conflict is found, so that the other member finds it too.
         let started = Instant::now();
         let mut conflict = None;
         while started.elapsed() < LISTEN_DURATION {
-            let mut survey = Survey::default();
-            survey
+            let mut peer_responses = PeerResponses::default();
+            peer_responses
                 .query(&peers, urls.clone(), MemberId::default(), timeout)
                 .await;
-            conflict = conflict.or(survey
+            conflict = conflict.or(peer_responses
                 .0
                 .into_iter()
                 .find(|(_, response)| is_conflict(response)));
@@ -72,7 +72,7 @@ pub async fn check_forced_start(
         conflict.map_or(Ok(()), |(url, _)| Err(HealError::OthersRunning(url)))
     };
     tokio::select! {
-        result = survey_loop => result,
+        result = query_loop => result,
         never = listener.listen(listeners, &config.listen_peer_urls, security.tls().cloned()) => match never {},
     }
 }

@@ -11,7 +11,7 @@ use crate::{
     data::DataState,
     decision::{LocalState, members_file::Observation},
     listener::{LISTEN_DURATION, PassiveListener},
-    report::{State, Survey},
+    report::{PeerResponses, State},
 };
 
 pub(crate) struct Observer<'a> {
@@ -57,7 +57,7 @@ impl<'a> Observer<'a> {
             let urls: Vec<_> = others
                 .flat_map(|listed_member| listed_member.urls.clone())
                 .collect();
-            let query = observation.wal_id_survey.query(
+            let query = observation.wal_id_responses.query(
                 peers,
                 urls.iter().cloned().collect(),
                 ids.node_id,
@@ -66,7 +66,10 @@ impl<'a> Observer<'a> {
             observation.member_lists = tokio::join!(client.fetch_member_lists(&urls), query)
                 .0
                 .collect();
-            if !observation.wal_id_survey.confirms_removal(ids.cluster_id) {
+            if !observation
+                .wal_id_responses
+                .confirms_removal(ids.cluster_id)
+            {
                 return observation;
             }
         }
@@ -84,31 +87,31 @@ impl<'a> Observer<'a> {
             .collect();
         urls.retain(|url| !local_entry.urls.contains(url));
         observation
-            .survey
+            .peer_responses
             .query(peers, urls.clone(), observation.new_id, timeout)
             .await;
 
-        if let Some(cluster) = known_cluster.or(observation.survey.listed_cluster(&list)) {
+        if let Some(cluster) = known_cluster.or(observation.peer_responses.listed_cluster(&list)) {
             // The list may omit the leader.
             urls.extend(
-                member_urls(&observation.survey, cluster)
+                member_urls(&observation.peer_responses, cluster)
                     .filter(|url| !local_entry.urls.contains(url)),
             );
             observation
-                .survey
+                .peer_responses
                 .query(peers, urls.clone(), observation.new_id, timeout)
                 .await;
-            for (url, response) in &observation.survey.0 {
+            for (url, response) in &observation.peer_responses.0 {
                 if response.cluster() == Some(cluster) {
                     self.observed_clusters.insert(url.clone(), cluster);
                 }
             }
-            if observation.survey.confirms_removal(cluster) {
+            if observation.peer_responses.confirms_removal(cluster) {
                 observation.new_id = random_id();
             }
             if let (DataState::Removed, Some(owner)) = (&local.data, local.wal_ids) {
                 observation
-                    .wal_id_survey
+                    .wal_id_responses
                     .query(peers, urls, owner.node_id, timeout)
                     .await;
             }
@@ -118,10 +121,10 @@ impl<'a> Observer<'a> {
         observation.has_listened = self.listening_since.elapsed() >= LISTEN_DURATION;
         let observed_urls = self.observed_clusters.keys().cloned().collect();
         observation
-            .survey
+            .peer_responses
             .query(peers, observed_urls, observation.new_id, timeout)
             .await;
-        for (url, response) in &observation.survey.0 {
+        for (url, response) in &observation.peer_responses.0 {
             if let Some(State::Empty(_)) = response.state() {
                 self.observed_clusters.remove(url);
             }
@@ -137,7 +140,7 @@ impl<'a> Observer<'a> {
             }
         }
         observation.earlier_cluster = self.observed_clusters.clone().pop_first();
-        observation.surveying_cluster = listener.surveying_cluster();
+        observation.querying_cluster = listener.querying_cluster();
         if let Some(path) = &observation.settings.root_password_file {
             observation.password_error = root_user::read_password(path).await.err();
         }
@@ -145,8 +148,10 @@ impl<'a> Observer<'a> {
     }
 }
 
-fn member_urls(survey: &Survey, cluster: ClusterId) -> impl Iterator<Item = String> {
-    let members = survey.running_in(cluster).flat_map(|state| &state.members);
+fn member_urls(peer_responses: &PeerResponses, cluster: ClusterId) -> impl Iterator<Item = String> {
+    let members = peer_responses
+        .running_in(cluster)
+        .flat_map(|state| &state.members);
     members.flat_map(|member| member.peer_urls.clone())
 }
 

@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     list::{ListFile, MemberList},
-    report::Survey,
+    report::PeerResponses,
 };
 
 /// Delay between rounds.
@@ -42,7 +42,7 @@ pub(super) fn view<'a>(
     member: &RunningMember,
     list: &'a MemberList,
     members: &'a [Member],
-    survey: &'a Survey,
+    peer_responses: &'a PeerResponses,
 ) -> View<'a> {
     View {
         cluster: member.ids.cluster_id,
@@ -51,7 +51,7 @@ pub(super) fn view<'a>(
         is_healthy: member.trouble().is_none(),
         list,
         members,
-        survey,
+        peer_responses,
         max_learners: member.config.max_learners,
     }
 }
@@ -95,11 +95,12 @@ impl<'a> Reconciler<'a> {
                 && member.try_wait_linearizable().await.is_ok();
             let members = member.reader.members();
             let differs_from_list = !list.as_ref().is_ok_and(|list| is_in_sync(list, &members));
-            let mut survey = Survey::default();
+            let mut peer_responses = PeerResponses::default();
             if is_leader || differs_from_list || status.leader.is_none() {
-                survey = Survey::run_from_member(member, list.as_deref().ok()).await;
+                peer_responses =
+                    PeerResponses::query_from_member(member, list.as_deref().ok()).await;
             }
-            if survey.confirms_removal(member.ids.cluster_id) {
+            if peer_responses.confirms_removal(member.ids.cluster_id) {
                 return;
             }
             if !is_leader {
@@ -108,7 +109,7 @@ impl<'a> Reconciler<'a> {
             let outcome = match &list {
                 Err(error) => blocked("unusable_file", "", error.clone()),
                 Ok(list) if is_leader => {
-                    let view = view(member, list, &members, &survey);
+                    let view = view(member, list, &members, &peer_responses);
                     self.reconcile_as_leader(&view, status.term).await
                 }
                 Ok(_) if !differs_from_list || !has_published(member) => Ok(()),
@@ -117,7 +118,7 @@ impl<'a> Reconciler<'a> {
                                 any that the list omits";
                     blocked("no_leader", "", text.into())
                 }
-                Ok(list) => view(member, list, &members, &survey).check_agreement(),
+                Ok(list) => view(member, list, &members, &peer_responses).check_agreement(),
             };
             self.report_state(differs_from_list, outcome.err());
             sleep(INTERVAL).await;
@@ -168,7 +169,7 @@ impl<'a> Reconciler<'a> {
         if let Change::Promote(id) = change {
             check_learner_ready(&member.node.current_progress().await, member.id(), id)?;
         }
-        // The survey takes time, during which an operator may have changed the membership or the file.
+        // Querying the peers takes time, during which an operator may have changed the membership or the file.
         if member.reader.members() != view.members
             || self.file.current().as_deref() != Ok(view.list)
             || member.node.status().term != term

@@ -5,7 +5,7 @@ use transport_core::{ClusterId, MemberId};
 
 use crate::{
     list::{ListedMember, MemberList},
-    report::{JoinRequest, MemberState, Response, State, Survey},
+    report::{JoinRequest, MemberState, PeerResponses, Response, State},
 };
 
 /// A single step towards the list.
@@ -54,7 +54,7 @@ pub(super) struct View<'a> {
     pub is_healthy: bool,
     pub list: &'a MemberList,
     pub members: &'a [Member],
-    pub survey: &'a Survey,
+    pub peer_responses: &'a PeerResponses,
     pub max_learners: usize,
 }
 
@@ -132,7 +132,7 @@ impl View<'_> {
                 );
                 return blocked("url_changed", &name, text);
             }
-            match self.survey.response_for(&member.peer_urls) {
+            match self.peer_responses.response_for(&member.peer_urls) {
                 Response::Unsupported(cluster) if *cluster == self.cluster => {
                     let text = format!(
                         "{name} runs upstream etcd or an older node-bin, or was started without --members-file; all \
@@ -242,8 +242,11 @@ impl View<'_> {
         };
         // A member of another cluster comes first, because only an operator can resolve that.
         let is_foreign = |listed_member: &&ListedMember| {
-            (self.survey.response_for(&listed_member.urls).cluster())
-                .is_some_and(|id| id != self.cluster)
+            (self
+                .peer_responses
+                .response_for(&listed_member.urls)
+                .cluster())
+            .is_some_and(|id| id != self.cluster)
         };
         let foreign_member = self.list.0.iter().find(is_foreign);
         let Some(listed_member) = foreign_member
@@ -254,7 +257,7 @@ impl View<'_> {
         };
         let name = &listed_member.name;
         let urls = listed_member.urls.join(",");
-        let response = self.survey.response_for(&listed_member.urls);
+        let response = self.peer_responses.response_for(&listed_member.urls);
         let holder = self
             .voters()
             .find(|voter| listed_member.shares_url(voter) && !listed_member.matches(voter));
@@ -316,7 +319,10 @@ impl View<'_> {
     }
 
     fn state(&self, member: &Member) -> Option<&MemberState> {
-        let state = self.survey.response_for(&member.peer_urls).running()?;
+        let state = self
+            .peer_responses
+            .response_for(&member.peer_urls)
+            .running()?;
         ((state.cluster, state.id) == (self.cluster.0, member.id.0)).then_some(state)
     }
 
@@ -335,7 +341,7 @@ impl View<'_> {
 
     fn has_same_list(&self, member: &Member) -> bool {
         member.id == self.local_id
-            || matches!(self.survey.response_for(&member.peer_urls),
+            || matches!(self.peer_responses.response_for(&member.peer_urls),
                 Response::Report(report) if report.list == Some(self.list.digest()))
     }
 
@@ -345,7 +351,7 @@ impl View<'_> {
 
     /// Returns the request of the process at a listed URL to join this cluster.
     fn join_request(&self, listed_member: &ListedMember) -> Option<JoinRequest> {
-        let Response::Report(report) = self.survey.response_for(&listed_member.urls) else {
+        let Response::Report(report) = self.peer_responses.response_for(&listed_member.urls) else {
             return None;
         };
         let State::Joining(request) = report.state else {

@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_with_an_impossible_state_is_corrupt() {
+    fn a_follower_ahead_of_the_leader_or_with_a_different_hash_is_corrupt() {
         let later_hash = KeyValueHash {
             hash: 9,
             compact_revision: 6,
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn the_minority_is_corrupt_or_the_cluster_if_there_is_no_majority() {
+    fn a_hash_mismatch_blames_the_minority_or_the_whole_cluster_without_a_majority() {
         let verdict = |responses: [Result<HashKv, HashError>; 2]| {
             let peers: Vec<_> = (2..)
                 .zip(responses)

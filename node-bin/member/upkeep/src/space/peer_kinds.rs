@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_response_from_a_member_identifies_its_implementation() {
+    fn a_peer_is_identified_as_etcd_or_node_bin_only_from_a_recognized_response() {
         for (status, body, is_etcd) in [
             (404, "404 page not found", Some(true)),
             (200, "", Some(false)),

@@ -63,7 +63,7 @@ impl<'e> CandidateSelector<'e> {
     /// state. An unverified state is chosen instead if it has more revisions, because it may well be correct. With
     /// `salvage`, a corrupt state is also chosen if it is newer.
     pub(super) fn best(&self) -> Result<Option<Candidate<'e>>, OpenError> {
-        let mut ranked: Vec<(u64, &Base)> = (self.evidence.bases.iter())
+        let mut ranked: Vec<(u64, &Base)> = (self.evidence.base_states.iter())
             .map(|base| (self.evidence.last_replayable_index(base), base))
             .filter(|(last_index, base)| *last_index > 0 || base.may_have_keys())
             .collect();

@@ -1,4 +1,4 @@
-//! Reads a member's files and finds the *bases*: the database states onto which its WAL can be replayed.
+//! Reads a member's files and finds the *base states*: the database states onto which its WAL can be replayed.
 
 use std::{
     fs, io,
@@ -29,7 +29,7 @@ use super::{RepairError, verify};
 pub(super) struct Evidence {
     pub log: SalvagedLog,
     /// The base states: first those in `db`, newest first, then databases received as snapshots, then the empty state.
-    pub bases: Vec<Base>,
+    pub base_states: Vec<Base>,
     /// The readable `.snap` files, oldest first.
     snapshots: Vec<Snapshot>,
     /// Corruption that affects an entire file. The WAL and each base list their own defects.
@@ -93,7 +93,7 @@ impl Evidence {
         let wal_dir = wal_dir.unwrap_or(member_dir.join("wal"));
         let mut evidence = Evidence {
             log: SalvagedLog::default(),
-            bases: Vec::new(),
+            base_states: Vec::new(),
             snapshots: Vec::new(),
             findings: Vec::new(),
         };
@@ -104,11 +104,14 @@ impl Evidence {
         }
         // Keep only the newest state of a database that was restored from a backup. Its older state is the backup
         // itself, whose applied index refers to a different WAL.
-        let newest = evidence.bases.first().filter(|newest| newest.is_intact());
+        let newest = evidence
+            .base_states
+            .first()
+            .filter(|newest| newest.is_intact());
         if (newest.and_then(Base::stored)).is_some_and(Stored::is_restored) {
-            evidence.bases.truncate(1);
+            evidence.base_states.truncate(1);
         }
-        let db_state_count = evidence.bases.len();
+        let db_state_count = evidence.base_states.len();
         for file in list_files(&snap_dir, ".snap.db")?.iter().rev() {
             evidence.add_database(file)?;
         }
@@ -123,13 +126,18 @@ impl Evidence {
             .iter()
             .map(|file| file_size(file))
             .sum();
-        let applied = evidence.bases.iter().map(Base::index).max().unwrap_or(0);
+        let applied = evidence
+            .base_states
+            .iter()
+            .map(Base::index)
+            .max()
+            .unwrap_or(0);
         let read = |on_progress: &mut dyn FnMut(u64)| {
             salvage::read_with_applied(&RealDisk, &wal_dir, applied, on_progress)
         };
         evidence.log = progress::step(&format!("reading {}", wal_dir.display()), bytes, read)?;
         if evidence.log.segments == 0 {
-            if !has_database && evidence.bases.is_empty() {
+            if !has_database && evidence.base_states.is_empty() {
                 return Err(RepairError::NoMember(data_dir.into()));
             }
             evidence.add_finding(&wal_dir, "no WAL files found");
@@ -137,7 +145,7 @@ impl Evidence {
         // Reject a WAL that belongs to another cluster. It could be intact, and replaying it would recover the wrong
         // data.
         let intact_base = evidence
-            .bases
+            .base_states
             .first()
             .filter(|base| base.has_intact_pages());
         let is_foreign = |stored: &Stored| !stored.is_restored() && evidence.is_foreign(stored);
@@ -148,8 +156,8 @@ impl Evidence {
         let started_marker = fs::metadata(snap_dir.join("db.started"));
         let wal_belongs_to_db =
             started_marker.map_or(!has_dedicated_wal_dir, |file| file.len() == 0);
-        let mut bases = std::mem::take(&mut evidence.bases);
-        for base in &mut bases {
+        let mut base_states = std::mem::take(&mut evidence.base_states);
+        for base in &mut base_states {
             let Some(inspection) = &base.inspection else {
                 continue;
             };
@@ -167,15 +175,15 @@ impl Evidence {
         }
         // An old database that was received as a snapshot may be unverifiable only because its entries have been purged
         // from the WAL. Do not report that as corruption.
-        let intact_bases = bases.iter().filter(|base| base.is_intact());
+        let intact_bases = base_states.iter().filter(|base| base.is_intact());
         let newest = intact_bases.map(Base::index).max();
-        for base in &mut bases[db_state_count..] {
+        for base in &mut base_states[db_state_count..] {
             base.is_superseded |= base.verify_error.is_some() && Some(base.index()) < newest;
         }
-        evidence.bases = bases;
+        evidence.base_states = base_states;
         evidence.mark_applied_entries();
         if evidence.starts_empty() {
-            evidence.bases.push(Base {
+            evidence.base_states.push(Base {
                 name: "an empty database".into(),
                 is_superseded: false,
                 inspection: None,
@@ -222,7 +230,7 @@ impl Evidence {
             .first()
             .is_some_and(|newest| newest.flaws.is_empty());
         for (position, inspection) in inspections.into_iter().enumerate() {
-            self.bases.push(Base {
+            self.base_states.push(Base {
                 name: match position {
                     0 => name.to_string(),
                     _ if inspection.is_unreferenced() => {
@@ -243,7 +251,7 @@ impl Evidence {
     /// Marks applied entries, and all earlier ones, as committed. The database may be ahead of the last hard state.
     fn mark_applied_entries(&mut self) {
         let intact_bases = self
-            .bases
+            .base_states
             .iter()
             .filter(|base| base.is_intact() && base.detached_reason.is_none());
         let applied: Vec<_> = intact_bases
@@ -288,7 +296,7 @@ impl Evidence {
             && !snapshots.any(|(index, term)| index > 0 && term == 1)
             && !self.log.flaws.iter().any(has_hole)
             && !self
-                .bases
+                .base_states
                 .iter()
                 .flat_map(Base::stored)
                 .any(Stored::is_restored)
@@ -366,7 +374,10 @@ impl Evidence {
     /// Returns the highest index that any file shows as committed.
     pub(super) fn commit_index(&self) -> u64 {
         // The index of an unverified state may be wrong.
-        let verified_bases = self.bases.iter().filter(|base| base.verify_error.is_none());
+        let verified_bases = self
+            .base_states
+            .iter()
+            .filter(|base| base.verify_error.is_none());
         let base_indexes = verified_bases.map(Base::index);
         let snapshot_indexes = self.snapshots.iter().map(Snapshot::index);
         base_indexes
@@ -376,7 +387,7 @@ impl Evidence {
 
     /// Returns the membership from the newest file that lists any members.
     pub(super) fn membership(&self) -> Membership {
-        let stored = self.bases.iter().flat_map(Base::stored);
+        let stored = self.base_states.iter().flat_map(Base::stored);
         let stored = stored.map(|stored| (stored.applied().0, stored.membership().clone()));
         let snapshots = self.snapshots.iter();
         let snapshot_memberships =

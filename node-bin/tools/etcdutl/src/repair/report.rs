@@ -56,7 +56,11 @@ pub(super) fn corruption_lines(evidence: &Evidence) -> Vec<String> {
         .map(|(file, finding)| format!("{}: {finding}", file.display()))
         .collect();
     let mut previous_defects = Vec::new();
-    for base in evidence.bases.iter().filter(|base| !base.is_superseded) {
+    for base in evidence
+        .base_states
+        .iter()
+        .filter(|base| !base.is_superseded)
+    {
         let name = &base.name;
         let defects = defects(base);
         // The states in one database file share most of their pages, so avoid listing the same defects twice.
@@ -97,7 +101,7 @@ pub(super) fn corruption_lines(evidence: &Evidence) -> Vec<String> {
         ));
     }
     let newest = evidence
-        .bases
+        .base_states
         .iter()
         .map(|base| evidence.last_replayable_index(base))
         .max();
@@ -289,7 +293,7 @@ pub(super) fn losses(evidence: &Evidence, best: &Candidate<'_>) -> Vec<String> {
         ));
     }
     let revision = best.store.reader().revision();
-    let newest = evidence.bases.iter().map(Base::revision).max();
+    let newest = evidence.base_states.iter().map(Base::revision).max();
     if let Some(newest) = newest.filter(|newest| *newest > revision) {
         lines.push(format!(
             "All revisions after {revision}; the damaged database had reached revision {newest}."
@@ -299,7 +303,7 @@ pub(super) fn losses(evidence: &Evidence, best: &Candidate<'_>) -> Vec<String> {
         !base.has_intact_pages()
             && (evidence.last_replayable_index(base) > applied || base.revision() > revision)
     };
-    if evidence.bases.iter().any(is_newer) {
+    if evidence.base_states.iter().any(is_newer) {
         lines.push("--salvage can recover newer data, but that data may be incomplete.".into());
     }
     let later_entries = evidence.log.uncommitted.iter();

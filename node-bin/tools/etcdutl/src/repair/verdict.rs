@@ -42,7 +42,7 @@ pub(super) fn render(
         Some(best) if !best.is_verified() => Recoverability::Unverified,
         Some(best) if corruption.is_empty() && best.failures.is_empty() => Recoverability::Healthy,
         Some(_) => Recoverability::Intact,
-        None if !options.salvage && evidence.bases.iter().any(Base::may_have_keys) => {
+        None if !options.salvage && evidence.base_states.iter().any(Base::may_have_keys) => {
             Recoverability::Unverified
         }
         None => Recoverability::Unrecoverable,

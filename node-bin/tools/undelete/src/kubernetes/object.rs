@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_deletion_timestamp_in_the_metadata_marks_an_object() {
+    fn an_object_is_terminating_only_if_its_metadata_has_a_deletion_timestamp() {
         let time = b"\x08\x80\xc2\xd7\x2f\x10\0";
         let metadata = |tag| field(1, &[field(1, b"Terminating"), field(tag, time)].concat());
         let in_spec = [metadata(8), field(2, &field(9, time))].concat();

@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn the_revision_precedes_the_most_recent_deletion() {
+    fn the_restore_revision_precedes_the_most_recent_namespace_deletion() {
         let deleted = [Active, Active, Terminating, Terminating, Absent];
         let cases: [(&[State], _, _); 12] = [
             (&deleted, 1, Before(29)),

@@ -4,7 +4,7 @@ use rsa::pkcs8::{LineEnding, der::pem};
 use x509_cert::der::{Decode, Encode, asn1::Any};
 
 use super::{
-    BOTH, Form, Forms, NEITHER, ca_params,
+    BOTH, CertificateCase, CertificateCases, NEITHER, ca_params,
     make::{CertAndKey, DEFAULT_OPTIONS, KeyKind, Padding, SigningOptions},
     member_params,
 };
@@ -13,15 +13,15 @@ const SEQUENCE: u8 = 0x30;
 const OCTET_STRING: u8 = 4;
 const NULL: &[u8] = &[5, 0];
 
-pub(super) fn add(forms: &mut Forms) {
+pub(super) fn add(cases: &mut CertificateCases) {
     let root = CertAndKey::self_signed(ca_params("encodings"), DEFAULT_OPTIONS);
-    add_key_file_cases(forms, &root);
-    add_ec_key_cases(forms, &root);
-    add_other_key_cases(forms, &root);
-    add_certificate_file_cases(forms);
-    add_signature_algorithm_cases(forms, &root);
-    add_date_cases(forms, &root);
-    add_large_authority_cases(forms);
+    add_key_file_cases(cases, &root);
+    add_ec_key_cases(cases, &root);
+    add_other_key_cases(cases, &root);
+    add_certificate_file_cases(cases);
+    add_signature_algorithm_cases(cases, &root);
+    add_date_cases(cases, &root);
+    add_large_authority_cases(cases);
 }
 
 fn element(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
@@ -48,11 +48,11 @@ fn decode_pem(block: &str) -> Vec<u8> {
 }
 
 /// Adds a valid certificate of `leaf` with another key file.
-fn add_key(forms: &mut Forms, name: &str, [leaf, root]: [&CertAndKey; 2], key: String) {
-    forms.add(name, BOTH, &[leaf], &[root]).key = key;
+fn add_key(cases: &mut CertificateCases, name: &str, [leaf, root]: [&CertAndKey; 2], key: String) {
+    cases.add(name, BOTH, &[leaf], &[root]).key = key;
 }
 
-fn add_key_file_cases(forms: &mut Forms, root: &CertAndKey) {
+fn add_key_file_cases(cases: &mut CertificateCases, root: &CertAndKey) {
     let leaf = root.issue(member_params(), DEFAULT_OPTIONS);
     let key = leaf.key_pem();
     let pkcs8 = decode_pem(&leaf.key_pem());
@@ -83,11 +83,11 @@ fn add_key_file_cases(forms: &mut Forms, root: &CertAndKey) {
             pem_block("PRIVATE KEY", &[&pkcs8[..], &[0; 3]].concat()),
         ),
     ] {
-        add_key(forms, name, [&leaf, root], file);
+        add_key(cases, name, [&leaf, root], file);
     }
 }
 
-fn add_ec_key_cases(forms: &mut Forms, root: &CertAndKey) {
+fn add_ec_key_cases(cases: &mut CertificateCases, root: &CertAndKey) {
     for kind in [KeyKind::P256, KeyKind::P384, KeyKind::P521] {
         let leaf = root.issue(
             member_params(),
@@ -134,12 +134,12 @@ fn add_ec_key_cases(forms: &mut Forms, root: &CertAndKey) {
             ),
         ] {
             let name = format!("a {kind:?} key {name}");
-            add_key(forms, &name, [&leaf, root], pem_block("PRIVATE KEY", &der));
+            add_key(cases, &name, [&leaf, root], pem_block("PRIVATE KEY", &der));
         }
     }
 }
 
-fn add_other_key_cases(forms: &mut Forms, root: &CertAndKey) {
+fn add_other_key_cases(cases: &mut CertificateCases, root: &CertAndKey) {
     let issue = |kind| {
         root.issue(
             member_params(),
@@ -167,7 +167,7 @@ fn add_other_key_cases(forms: &mut Forms, root: &CertAndKey) {
             pem_block("RSA PRIVATE KEY", &without_crt),
         ),
     ] {
-        add_key(forms, name, [&leaf, root], file);
+        add_key(cases, name, [&leaf, root], file);
     }
 
     // Windows exports keys with a key usage attribute.
@@ -181,7 +181,7 @@ fn add_other_key_cases(forms: &mut Forms, root: &CertAndKey) {
         let outer = fields(&decode_pem(&leaf.key_pem()));
         let der = element(SEQUENCE, &[&[2, 1, 0], &outer[1], &outer[2], &attributes]);
         let name = format!("a {kind:?} key with attributes");
-        add_key(forms, &name, [&leaf, root], pem_block("PRIVATE KEY", &der));
+        add_key(cases, &name, [&leaf, root], pem_block("PRIVATE KEY", &der));
     }
 
     let key = include_str!("rsa-3-primes.pem");
@@ -192,14 +192,14 @@ fn add_other_key_cases(forms: &mut Forms, root: &CertAndKey) {
         fields[6] = Any::from_der(&public_key).unwrap()
     });
     add_key(
-        forms,
+        cases,
         "an RSA key with three primes",
         [&leaf, root],
         key.into(),
     );
 }
 
-fn add_certificate_file_cases(forms: &mut Forms) {
+fn add_certificate_file_cases(cases: &mut CertificateCases) {
     const CORRUPT: &str = "-----BEGIN CERTIFICATE-----\nMIIB...\n-----END CERTIFICATE-----\n";
     const UNFINISHED: &str = "-----BEGIN CERTIFICATE-----\nMIIB\n";
     type Change = fn(&str) -> String;
@@ -218,10 +218,14 @@ fn add_certificate_file_cases(forms: &mut Forms) {
             file.replace('\n', " \t\r\n")
         }),
     ];
-    // Each form needs a CA of its own, because all of them are trusted together.
-    fn add<'a>(forms: &'a mut Forms, name: &str, expected: super::Verdicts) -> &'a mut Form {
+    // Each case needs its own CA, because the CAs of all cases are trusted at the same time.
+    fn add<'a>(
+        cases: &'a mut CertificateCases,
+        name: &str,
+        expected: super::Verdicts,
+    ) -> &'a mut CertificateCase {
         let root = CertAndKey::self_signed(ca_params(name), DEFAULT_OPTIONS);
-        forms.add(
+        cases.add(
             name,
             expected,
             &[&root.issue(member_params(), DEFAULT_OPTIONS)],
@@ -229,13 +233,13 @@ fn add_certificate_file_cases(forms: &mut Forms) {
         )
     }
     for (name, change) in changes {
-        let form = add(forms, &format!("certificates {name}"), BOTH);
-        form.chain = change(&form.chain);
-        form.trusted = change(&form.trusted);
+        let case = add(cases, &format!("certificates {name}"), BOTH);
+        case.chain = change(&case.chain);
+        case.trusted = change(&case.trusted);
     }
     for label in ["X509 CERTIFICATE", "TRUSTED CERTIFICATE"] {
-        let form = add(forms, &format!("a CA labelled {label}"), BOTH);
-        form.trusted = pem_block(label, &decode_pem(&form.trusted));
+        let case = add(cases, &format!("a CA labelled {label}"), BOTH);
+        case.trusted = pem_block(label, &decode_pem(&case.trusted));
     }
     let ignored_changes: [(&str, Change); 3] = [
         ("that is commented out", |file| format!("# {file}")),
@@ -247,12 +251,12 @@ fn add_certificate_file_cases(forms: &mut Forms) {
         }),
     ];
     for (name, change) in ignored_changes {
-        let form = add(forms, &format!("a CA {name}"), NEITHER);
-        form.trusted = change(&form.trusted);
+        let case = add(cases, &format!("a CA {name}"), NEITHER);
+        case.trusted = change(&case.trusted);
     }
 }
 
-fn add_signature_algorithm_cases(forms: &mut Forms, root: &CertAndKey) {
+fn add_signature_algorithm_cases(cases: &mut CertificateCases, root: &CertAndKey) {
     const ECDSA_SHA256: &[u8] = &[6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2];
     const P256: &[u8] = &[6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7];
     const ED25519: &[u8] = &[6, 3, 0x2b, 101, 112];
@@ -316,7 +320,7 @@ fn add_signature_algorithm_cases(forms: &mut Forms, root: &CertAndKey) {
             &element(SEQUENCE, &parts),
             Padding::Default,
         );
-        forms.add(name, expected, &[&leaf], &[issuer]);
+        cases.add(name, expected, &[&leaf], &[issuer]);
     }
 
     let hash = |last_arc, parameters| {
@@ -370,11 +374,11 @@ fn add_signature_algorithm_cases(forms: &mut Forms, root: &CertAndKey) {
             &[&rsa_pss, &element(SEQUENCE, &[&parameters.concat()])],
         );
         let leaf = rsa.issue_with_algorithm(member_params(), &algorithm, Padding::Pss);
-        forms.add(format!("RSA-PSS with {name}"), expected, &[&leaf], &[&rsa]);
+        cases.add(format!("RSA-PSS with {name}"), expected, &[&leaf], &[&rsa]);
     }
 }
 
-fn add_date_cases(forms: &mut Forms, root: &CertAndKey) {
+fn add_date_cases(cases: &mut CertificateCases, root: &CertAndKey) {
     const UTC: u8 = 0x17;
     const GENERALIZED: u8 = 0x18;
     for (expected, tag, text) in [
@@ -390,19 +394,19 @@ fn add_date_cases(forms: &mut Forms, root: &CertAndKey) {
         let leaf = root.issue_modified(member_params(), |fields| {
             fields[4] = Any::from_der(&validity).unwrap()
         });
-        forms.add(format!("valid from {text}"), expected, &[&leaf], &[root]);
+        cases.add(format!("valid from {text}"), expected, &[&leaf], &[root]);
     }
 }
 
 /// Go limits the size of RSA keys only in certificates that are sent. The files are fixtures, because signing is slow.
-fn add_large_authority_cases(forms: &mut Forms) {
+fn add_large_authority_cases(cases: &mut CertificateCases) {
     let root = include_str!("../../../../tls/core/tests/fixtures/rsa-16384-authority.ca.pem");
     let leaf = include_str!("../../../../tls/core/tests/fixtures/rsa-16384-authority.pem");
     for (name, is_accepted, chain) in [
         ("trusted", true, leaf.into()),
         ("sent", false, [leaf, root].concat()),
     ] {
-        forms.0.push(Form {
+        cases.0.push(CertificateCase {
             name: format!("a CA with 16384 bits that is {name}"),
             accepted_from_client: is_accepted,
             accepted_from_member: is_accepted,

@@ -4,7 +4,7 @@ use rcgen::{CertificateParams, CustomExtension, KeyUsagePurpose};
 use x509_cert::der::{Decode, asn1::Any};
 
 use super::{
-    BOTH, Forms, NEITHER, Verdicts, ca_params,
+    BOTH, CertificateCases, NEITHER, Verdicts, ca_params,
     make::{CertAndKey, DEFAULT_OPTIONS},
     member_params, modified, pem_file,
 };
@@ -35,13 +35,13 @@ const POLICY_TWO: &[u8] = &[0x2a, 3, 2];
 /// As long as the policy OIDs of Active Directory.
 const LONG_POLICY: &[u8] = &[0x2a; 45];
 
-pub(crate) fn add(forms: &mut Forms) {
+pub(crate) fn add(cases: &mut CertificateCases) {
     let root = CertAndKey::self_signed(ca_params("limits"), DEFAULT_OPTIONS);
-    add_issuer_cases(forms, &root);
-    add_policy_cases(forms, &root);
-    add_constraint_cases(forms, &root);
-    add_constrained_name_cases(forms, &root);
-    add_malformed_cases(forms, &root);
+    add_issuer_cases(cases, &root);
+    add_policy_cases(cases, &root);
+    add_constraint_cases(cases, &root);
+    add_constrained_name_cases(cases, &root);
+    add_malformed_cases(cases, &root);
 }
 
 /// Encodes a DER element with less than 128 bytes of content.
@@ -83,7 +83,7 @@ fn with_extensions(params: CertificateParams, extensions: &[CustomExtension]) ->
 
 /// Adds a chain below `root`. Each certificate has one list of `extensions`, and the last one is the member's.
 fn add_chain(
-    forms: &mut Forms,
+    cases: &mut CertificateCases,
     root: &CertAndKey,
     name: &str,
     expected: Verdicts,
@@ -99,10 +99,10 @@ fn add_chain(
         chain.push(issuer.issue(with_extensions(params, cert_extensions), DEFAULT_OPTIONS));
     }
     let chain: Vec<_> = chain.iter().rev().collect();
-    forms.add(name, expected, &chain, &[root]);
+    cases.add(name, expected, &chain, &[root]);
 }
 
-fn add_issuer_cases(forms: &mut Forms, root: &CertAndKey) {
+fn add_issuer_cases(cases: &mut CertificateCases, root: &CertAndKey) {
     use KeyUsagePurpose::{CrlSign, DigitalSignature};
     for (name, expected, usages) in [
         (
@@ -116,23 +116,23 @@ fn add_issuer_cases(forms: &mut Forms, root: &CertAndKey) {
         let intermediate = root.issue(intermediate, DEFAULT_OPTIONS);
         let leaf = intermediate.issue(member_params(), DEFAULT_OPTIONS);
         let name = format!("an intermediate {name}");
-        forms.add(name, expected, &[&leaf, &intermediate], &[root]);
+        cases.add(name, expected, &[&leaf, &intermediate], &[root]);
     }
     let params = modified(ca_params("renewed"), |params| {
         params.subject_alt_names = member_params().subject_alt_names;
     });
     let self_signed = CertAndKey::self_signed(params.clone(), DEFAULT_OPTIONS);
-    forms.add(
+    cases.add(
         "a copy of its trusted authority",
         NEITHER,
         &[&self_signed],
         &[&self_signed],
     );
     let copy = modified(params, |params| params.serial_number = Some(vec![1].into()));
-    forms.0.last_mut().unwrap().chain = pem_file([&self_signed.renew(copy)]);
+    cases.0.last_mut().unwrap().chain = pem_file([&self_signed.renew(copy)]);
 }
 
-fn add_policy_cases(forms: &mut Forms, root: &CertAndKey) {
+fn add_policy_cases(cases: &mut CertificateCases, root: &CertAndKey) {
     let policy_extension =
         |policy| extension(POLICIES, sequence(&[sequence(&[element(6, policy)])]));
     let policy_constraint =
@@ -178,11 +178,11 @@ fn add_policy_cases(forms: &mut Forms, root: &CertAndKey) {
         ("a mapping to any policy", NEITHER, vec![vec![policy_extension(POLICY_ONE), policy_mapping(POLICY_ONE, ANY_POLICY)], vec![]]),
     ];
     for (name, expected, extensions) in chains {
-        add_chain(forms, root, name, expected, &extensions);
+        add_chain(cases, root, name, expected, &extensions);
     }
 }
 
-fn add_constraint_cases(forms: &mut Forms, root: &CertAndKey) {
+fn add_constraint_cases(cases: &mut CertificateCases, root: &CertAndKey) {
     let excludes = |kind, name: &[u8]| {
         let subtrees = element(0xa1, &sequence(&[element(kind, name)]));
         extension(NAME_CONSTRAINTS, sequence(&[subtrees]))
@@ -204,7 +204,7 @@ fn add_constraint_cases(forms: &mut Forms, root: &CertAndKey) {
     ];
     for (name, expected, issuer_extension, leaf_extension) in chains {
         let extensions = [vec![issuer_extension], leaf_extension.into_iter().collect()];
-        add_chain(forms, root, name, expected, &extensions);
+        add_chain(cases, root, name, expected, &extensions);
     }
     let name = "a trusted authority with a critical constraint of an unknown kind";
     let unknown = [critical(excludes(REGISTERED_ID, POLICY_ONE))];
@@ -212,10 +212,10 @@ fn add_constraint_cases(forms: &mut Forms, root: &CertAndKey) {
         with_extensions(ca_params("unknown kind"), &unknown),
         DEFAULT_OPTIONS,
     );
-    add_chain(forms, &constrained_root, name, NEITHER, &[vec![]]);
+    add_chain(cases, &constrained_root, name, NEITHER, &[vec![]]);
 }
 
-fn add_constrained_name_cases(forms: &mut Forms, root: &CertAndKey) {
+fn add_constrained_name_cases(cases: &mut CertificateCases, root: &CertAndKey) {
     const PERMITS: u8 = 0xa0;
     const EXCLUDES: u8 = 0xa1;
     let constraint = |list, kind, name: &[u8]| {
@@ -255,7 +255,7 @@ fn add_constrained_name_cases(forms: &mut Forms, root: &CertAndKey) {
             vec![issuer_extension],
             vec![alt_names_with(kind, leaf_name)],
         ];
-        add_chain(forms, root, name, expected, &extensions);
+        add_chain(cases, root, name, expected, &extensions);
     }
 
     let uri_constraint = || vec![constraint(PERMITS, URI, b"b.example")];
@@ -275,17 +275,17 @@ fn add_constrained_name_cases(forms: &mut Forms, root: &CertAndKey) {
         ("a critical constraint on directory names", NEITHER, vec![vec![critical(directory_constraint)], vec![]]),
     ];
     for (name, expected, extensions) in chains {
-        add_chain(forms, root, name, expected, &extensions);
+        add_chain(cases, root, name, expected, &extensions);
     }
     let constrained_root = CertAndKey::self_signed(
         with_extensions(ca_params("for URIs"), &uri_constraint()),
         DEFAULT_OPTIONS,
     );
     let name = "a URI that the trusted authority does not permit";
-    add_chain(forms, &constrained_root, name, NEITHER, &[uri_name()]);
+    add_chain(cases, &constrained_root, name, NEITHER, &[uri_name()]);
 }
 
-fn add_malformed_cases(forms: &mut Forms, root: &CertAndKey) {
+fn add_malformed_cases(cases: &mut CertificateCases, root: &CertAndKey) {
     let null = |arc| extension(arc, element(5, &[]));
     let unknown_names = extension(
         SUBJECT_ALT_NAMES,
@@ -304,11 +304,11 @@ fn add_malformed_cases(forms: &mut Forms, root: &CertAndKey) {
         ("malformed distribution points", NEITHER, vec![extension(CRL_POINTS, sequence(&[element(5, &[])]))]),
     ];
     for (name, expected, extensions) in leaves {
-        add_chain(forms, root, name, expected, &[extensions]);
+        add_chain(cases, root, name, expected, &[extensions]);
     }
     let extensions = [vec![alt_names_with(IP, &[1, 2, 3])], vec![]];
     let name = "an intermediate with an address of three bytes";
-    add_chain(forms, root, name, NEITHER, &extensions);
+    add_chain(cases, root, name, NEITHER, &extensions);
     let unused_intermediate = root.issue(
         with_extensions(ca_params("needless"), &[null(POLICIES)]),
         DEFAULT_OPTIONS,
@@ -317,7 +317,7 @@ fn add_malformed_cases(forms: &mut Forms, root: &CertAndKey) {
         &root.issue(member_params(), DEFAULT_OPTIONS),
         &unused_intermediate,
     ];
-    forms.add(
+    cases.add(
         "a needless malformed certificate",
         NEITHER,
         &presented_chain,
@@ -342,6 +342,6 @@ fn add_malformed_cases(forms: &mut Forms, root: &CertAndKey) {
     for (name, expected, field_index, value) in changes {
         let value = Any::from_der(&value).unwrap();
         let leaf = root.issue_modified(member_params(), |fields| fields[field_index] = value);
-        forms.add(name, expected, &[&leaf], &[root]);
+        cases.add(name, expected, &[&leaf], &[root]);
     }
 }

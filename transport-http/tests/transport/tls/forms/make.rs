@@ -1,4 +1,4 @@
-//! Generates certificates of any form, including those that rcgen cannot generate.
+//! Generates arbitrary test certificates, including those that rcgen cannot generate.
 //!
 //! rcgen writes names, dates and extensions. The version, key and signature are then replaced.
 
@@ -123,7 +123,7 @@ impl Key {
         }
     }
 
-    /// The field that names the kind of signature.
+    /// Returns the X.509 `AlgorithmIdentifier` for a signature made with this key and `hash`.
     fn algorithm(&self, hash: Hash) -> Any {
         let id = match (self, hash) {
             (Key::Ed25519(_), _) => "1.3.101.112",

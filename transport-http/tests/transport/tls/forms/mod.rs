@@ -1,4 +1,4 @@
-//! Certificates of many forms, with etcd's verdict on each.
+//! Certificate test cases, with etcd's verdict on each.
 //!
 //! `cargo xtask compare certificates` checks the verdicts against the etcd binaries, and a test checks this crate
 //! against them without running etcd.
@@ -18,8 +18,8 @@ use rsa::pkcs8::{LineEnding, der::pem};
 
 use self::make::{CertAndKey, DEFAULT_OPTIONS, Hash, KeyKind, SigningOptions};
 
-/// A certificate with its key and chain.
-pub(crate) struct Form {
+/// A test case: a certificate with its key and chain, and etcd's verdicts on it.
+pub(crate) struct CertificateCase {
     pub name: String,
     /// Whether etcd accepts it on its client port.
     pub accepted_from_client: bool,
@@ -55,20 +55,20 @@ const SERVER: Verdicts = (false, false, true);
 const NEITHER: Verdicts = (false, false, false);
 
 #[derive(Default)]
-struct Forms(Vec<Form>);
+struct CertificateCases(Vec<CertificateCase>);
 
-impl Forms {
+impl CertificateCases {
     fn add(
         &mut self,
         name: impl Into<String>,
         (accepted_from_client, accepted_from_member, accepted_from_server): Verdicts,
         chain: &[&CertAndKey],
         trusted: &[&CertAndKey],
-    ) -> &mut Form {
+    ) -> &mut CertificateCase {
         let certificates = |chain_certs: &[&CertAndKey]| {
             pem_file(chain_certs.iter().map(|cert| &cert.certificate))
         };
-        self.0.push(Form {
+        self.0.push(CertificateCase {
             name: name.into(),
             accepted_from_client,
             accepted_from_member,
@@ -81,18 +81,18 @@ impl Forms {
     }
 }
 
-/// Returns all certificate variants. Each uses uniquely named CAs, so that one file can contain all of them.
-pub(crate) fn all() -> Vec<Form> {
-    let mut forms = Forms::default();
-    add_key_and_hash_cases(&mut forms);
-    add_version_and_authority_cases(&mut forms);
-    add_usage_cases(&mut forms);
-    add_name_cases(&mut forms);
-    add_chain_cases(&mut forms);
-    validity::add(&mut forms);
-    extensions::add(&mut forms);
-    encodings::add(&mut forms);
-    forms.0
+/// Returns all cases. Each uses uniquely named CAs, so that one file can contain all of them.
+pub(crate) fn all() -> Vec<CertificateCase> {
+    let mut cases = CertificateCases::default();
+    add_key_and_hash_cases(&mut cases);
+    add_version_and_authority_cases(&mut cases);
+    add_usage_cases(&mut cases);
+    add_name_cases(&mut cases);
+    add_chain_cases(&mut cases);
+    validity::add(&mut cases);
+    extensions::add(&mut cases);
+    encodings::add(&mut cases);
+    cases.0
 }
 
 fn params_with_common_name(name: &str) -> CertificateParams {
@@ -127,7 +127,7 @@ fn modified(
     params
 }
 
-fn add_key_and_hash_cases(forms: &mut Forms) {
+fn add_key_and_hash_cases(cases: &mut CertificateCases) {
     const KINDS: [KeyKind; 6] = [
         KeyKind::P256,
         KeyKind::P384,
@@ -145,7 +145,7 @@ fn add_key_and_hash_cases(forms: &mut Forms) {
                 ..DEFAULT_OPTIONS
             },
         );
-        forms.add(format!("a key of kind {kind:?}"), BOTH, &[&leaf], &[&root]);
+        cases.add(format!("a key of kind {kind:?}"), BOTH, &[&leaf], &[&root]);
     }
     for kind in KINDS {
         let root = CertAndKey::self_signed(
@@ -164,7 +164,7 @@ fn add_key_and_hash_cases(forms: &mut Forms) {
                 },
             );
             let name = format!("signed with {hash:?} by a key of kind {kind:?}");
-            forms.add(name, BOTH, &[&leaf], &[&root]);
+            cases.add(name, BOTH, &[&leaf], &[&root]);
         }
     }
     let hash = Hash::Sha1;
@@ -175,7 +175,7 @@ fn add_key_and_hash_cases(forms: &mut Forms) {
             ..DEFAULT_OPTIONS
         },
     );
-    forms.add("signed with SHA-1", NEITHER, &[&leaf], &[&root]);
+    cases.add("signed with SHA-1", NEITHER, &[&leaf], &[&root]);
     let kind = KeyKind::RsaLargeExponent;
     let root = CertAndKey::self_signed(
         ca_params("exponent"),
@@ -185,17 +185,17 @@ fn add_key_and_hash_cases(forms: &mut Forms) {
         },
     );
     let leaf = root.issue(member_params(), DEFAULT_OPTIONS);
-    forms.add("signed with a large exponent", NEITHER, &[&leaf], &[&root]);
+    cases.add("signed with a large exponent", NEITHER, &[&leaf], &[&root]);
 }
 
-fn add_version_and_authority_cases(forms: &mut Forms) {
+fn add_version_and_authority_cases(cases: &mut CertificateCases) {
     let version_1 = SigningOptions {
         version: 1,
         ..DEFAULT_OPTIONS
     };
     let root = CertAndKey::self_signed(ca_params("versions"), DEFAULT_OPTIONS);
     // Version 1 has no field for the address, which a server's certificate needs.
-    forms.add(
+    cases.add(
         "version 1",
         CLIENT,
         &[&root.issue(member_params(), version_1)],
@@ -203,7 +203,7 @@ fn add_version_and_authority_cases(forms: &mut Forms) {
     );
     let old_root = CertAndKey::self_signed(params_with_common_name("version 1"), version_1);
     let leaf = old_root.issue(member_params(), DEFAULT_OPTIONS);
-    forms.add(
+    cases.add(
         "signed by an authority in version 1",
         BOTH,
         &[&leaf],
@@ -217,26 +217,26 @@ fn add_version_and_authority_cases(forms: &mut Forms) {
     };
     let trusted_self_signed =
         CertAndKey::self_signed(authority_with_address("own authority"), DEFAULT_OPTIONS);
-    forms.add(
+    cases.add(
         "its own trusted authority",
         BOTH,
         &[&trusted_self_signed],
         &[&trusted_self_signed],
     );
     let untrusted = CertAndKey::self_signed(authority_with_address("stranger"), DEFAULT_OPTIONS);
-    forms.add(
+    cases.add(
         "its own authority, not trusted",
         NEITHER,
         &[&untrusted],
         &[],
     );
     let sub_authority = root.issue(authority_with_address("authority below"), DEFAULT_OPTIONS);
-    forms.add("marked as an authority", BOTH, &[&sub_authority], &[&root]);
+    cases.add("marked as an authority", BOTH, &[&sub_authority], &[&root]);
     let self_signed = CertAndKey::self_signed(
         modified(member_params(), |params| set_common_name(params, "lone")),
         DEFAULT_OPTIONS,
     );
-    forms.add(
+    cases.add(
         "self-signed and trusted",
         BOTH,
         &[&self_signed],
@@ -247,14 +247,14 @@ fn add_version_and_authority_cases(forms: &mut Forms) {
         modified(member_params(), |params| set_common_name(params, "pinned")),
         DEFAULT_OPTIONS,
     );
-    forms.add(
+    cases.add(
         "trusted, and its authority is not",
         BOTH,
         &[&pinned],
         &[&pinned],
     );
     let child = pinned.issue(member_params(), DEFAULT_OPTIONS);
-    forms.add(
+    cases.add(
         "signed by a trusted certificate that is no authority",
         NEITHER,
         &[&child],
@@ -262,7 +262,7 @@ fn add_version_and_authority_cases(forms: &mut Forms) {
     );
     let same_name_root = CertAndKey::self_signed(ca_params("versions"), DEFAULT_OPTIONS);
     let leaf = same_name_root.issue(member_params(), DEFAULT_OPTIONS);
-    forms.add(
+    cases.add(
         "signed by another authority of the same name",
         NEITHER,
         &[&leaf],
@@ -273,7 +273,7 @@ fn add_version_and_authority_cases(forms: &mut Forms) {
     });
     let non_signing = CertAndKey::self_signed(non_signing, DEFAULT_OPTIONS);
     let leaf = non_signing.issue(member_params(), DEFAULT_OPTIONS);
-    forms.add(
+    cases.add(
         "signed by an authority that may not sign",
         NEITHER,
         &[&leaf],
@@ -285,7 +285,7 @@ fn set_common_name(params: &mut CertificateParams, name: &str) {
     params.distinguished_name.push(DnType::CommonName, name);
 }
 
-fn add_usage_cases(forms: &mut Forms) {
+fn add_usage_cases(cases: &mut CertificateCases) {
     use ExtendedKeyUsagePurpose::{Any, ClientAuth, CodeSigning, ServerAuth};
     let root = CertAndKey::self_signed(ca_params("usages"), DEFAULT_OPTIONS);
     for (name, expected, usages) in [
@@ -298,7 +298,7 @@ fn add_usage_cases(forms: &mut Forms) {
         let leaf = modified(member_params(), |params| {
             params.extended_key_usages = usages
         });
-        forms.add(
+        cases.add(
             name,
             expected,
             &[&root.issue(leaf, DEFAULT_OPTIONS)],
@@ -308,7 +308,7 @@ fn add_usage_cases(forms: &mut Forms) {
     let leaf = modified(member_params(), |params| {
         params.key_usages = vec![KeyUsagePurpose::KeyEncipherment];
     });
-    forms.add(
+    cases.add(
         "for encryption only",
         BOTH,
         &[&root.issue(leaf, DEFAULT_OPTIONS)],
@@ -321,7 +321,7 @@ fn add_usage_cases(forms: &mut Forms) {
     };
     let client_root = CertAndKey::self_signed(client_only_authority("clients"), DEFAULT_OPTIONS);
     let leaf = client_root.issue(member_params(), DEFAULT_OPTIONS);
-    forms.add(
+    cases.add(
         "by an authority for clients",
         CLIENT,
         &[&leaf],
@@ -329,7 +329,7 @@ fn add_usage_cases(forms: &mut Forms) {
     );
     let intermediate = root.issue(client_only_authority("clients below"), DEFAULT_OPTIONS);
     let leaf = intermediate.issue(member_params(), DEFAULT_OPTIONS);
-    forms.add(
+    cases.add(
         "by an intermediate for clients",
         CLIENT,
         &[&leaf, &intermediate],
@@ -341,7 +341,7 @@ fn add_usage_cases(forms: &mut Forms) {
         extension.set_criticality(true);
         params.custom_extensions = vec![extension];
     });
-    forms.add(
+    cases.add(
         "an unknown critical extension",
         NEITHER,
         &[&root.issue(unknown, DEFAULT_OPTIONS)],
@@ -365,7 +365,7 @@ fn constrained_authority(name: &str, permitted: &[&str], excluded: &[&str]) -> C
     })
 }
 
-fn add_name_cases(forms: &mut Forms) {
+fn add_name_cases(cases: &mut CertificateCases) {
     let root = CertAndKey::self_signed(ca_params("names"), DEFAULT_OPTIONS);
     for (name, expected, names) in [
         ("no name", CLIENT, &[][..]),
@@ -382,7 +382,7 @@ fn add_name_cases(forms: &mut Forms) {
             let names: Vec<String> = names.iter().map(ToString::to_string).collect();
             params.subject_alt_names = CertificateParams::new(names).unwrap().subject_alt_names;
         });
-        forms.add(
+        cases.add(
             name,
             expected,
             &[&root.issue(leaf, DEFAULT_OPTIONS)],
@@ -404,7 +404,7 @@ fn add_name_cases(forms: &mut Forms) {
             constrained_authority(name, permitted, excluded),
             DEFAULT_OPTIONS,
         );
-        forms.add(
+        cases.add(
             name,
             expected,
             &[&constrained_root.issue(leaf(), DEFAULT_OPTIONS)],
@@ -415,7 +415,7 @@ fn add_name_cases(forms: &mut Forms) {
             DEFAULT_OPTIONS,
         );
         let leaf = intermediate.issue(leaf(), DEFAULT_OPTIONS);
-        forms.add(
+        cases.add(
             format!("{name}, by an intermediate"),
             expected,
             &[&leaf, &intermediate],
@@ -424,27 +424,27 @@ fn add_name_cases(forms: &mut Forms) {
     }
 }
 
-fn add_chain_cases(forms: &mut Forms) {
+fn add_chain_cases(cases: &mut CertificateCases) {
     let root = CertAndKey::self_signed(ca_params("chains"), DEFAULT_OPTIONS);
     let intermediate = root.issue(ca_params("below"), DEFAULT_OPTIONS);
     let second_intermediate = intermediate.issue(ca_params("lowest"), DEFAULT_OPTIONS);
     let leaf = intermediate.issue(member_params(), DEFAULT_OPTIONS);
-    forms.add("an intermediate", BOTH, &[&leaf, &intermediate], &[&root]);
-    forms.add("a missing intermediate", NEITHER, &[&leaf], &[&root]);
-    forms.add(
+    cases.add("an intermediate", BOTH, &[&leaf, &intermediate], &[&root]);
+    cases.add("a missing intermediate", NEITHER, &[&leaf], &[&root]);
+    cases.add(
         "the whole chain",
         BOTH,
         &[&leaf, &intermediate, &root],
         &[&root],
     );
     let deep_leaf = second_intermediate.issue(member_params(), DEFAULT_OPTIONS);
-    forms.add(
+    cases.add(
         "two intermediates",
         BOTH,
         &[&deep_leaf, &second_intermediate, &intermediate],
         &[&root],
     );
-    forms.add(
+    cases.add(
         "two intermediates in the other order",
         BOTH,
         &[&deep_leaf, &intermediate, &second_intermediate],
@@ -454,7 +454,7 @@ fn add_chain_cases(forms: &mut Forms) {
         version: 1,
         ..DEFAULT_OPTIONS
     };
-    forms.add(
+    cases.add(
         "version 1 by an intermediate",
         CLIENT,
         &[
@@ -466,7 +466,7 @@ fn add_chain_cases(forms: &mut Forms) {
     let version_1_intermediate =
         root.issue(params_with_common_name("below in version 1"), version_1);
     let leaf = version_1_intermediate.issue(member_params(), DEFAULT_OPTIONS);
-    forms.add(
+    cases.add(
         "an intermediate in version 1",
         NEITHER,
         &[&leaf, &version_1_intermediate],
@@ -479,7 +479,7 @@ fn add_chain_cases(forms: &mut Forms) {
         DEFAULT_OPTIONS,
     );
     let leaf = non_ca.issue(member_params(), DEFAULT_OPTIONS);
-    forms.add(
+    cases.add(
         "an intermediate that is no authority",
         NEITHER,
         &[&leaf, &non_ca],
@@ -488,7 +488,7 @@ fn add_chain_cases(forms: &mut Forms) {
     let middle = CertAndKey::self_signed(ca_params("top"), DEFAULT_OPTIONS)
         .issue(ca_params("middle"), DEFAULT_OPTIONS);
     let leaf = middle.issue(member_params(), DEFAULT_OPTIONS);
-    forms.add(
+    cases.add(
         "a trusted intermediate without its authority",
         BOTH,
         &[&leaf],
@@ -501,7 +501,7 @@ fn add_chain_cases(forms: &mut Forms) {
         })
     };
     let constrained_root = CertAndKey::self_signed(zero_path_length("last"), DEFAULT_OPTIONS);
-    forms.add(
+    cases.add(
         "an authority for no others",
         BOTH,
         &[&constrained_root.issue(member_params(), DEFAULT_OPTIONS)],
@@ -509,7 +509,7 @@ fn add_chain_cases(forms: &mut Forms) {
     );
     let too_deep = constrained_root.issue(ca_params("too low"), DEFAULT_OPTIONS);
     let leaf = too_deep.issue(member_params(), DEFAULT_OPTIONS);
-    forms.add(
+    cases.add(
         "an authority below one for no others",
         NEITHER,
         &[&leaf, &too_deep],
@@ -519,7 +519,7 @@ fn add_chain_cases(forms: &mut Forms) {
     let too_deep = constrained_intermediate.issue(ca_params("too low below"), DEFAULT_OPTIONS);
     let leaf = too_deep.issue(member_params(), DEFAULT_OPTIONS);
     let chain = [&leaf, &too_deep, &constrained_intermediate];
-    forms.add(
+    cases.add(
         "an authority below an intermediate for no others",
         NEITHER,
         &chain,

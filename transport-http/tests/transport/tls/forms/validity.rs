@@ -3,19 +3,19 @@
 use rcgen::{CertificateParams, date_time_ymd};
 
 use super::{
-    BOTH, Forms, NEITHER, REVOKED, SERVER, ca_params,
+    BOTH, CertificateCases, NEITHER, REVOKED, SERVER, ca_params,
     make::{CertAndKey, DEFAULT_OPTIONS},
     member_params, modified, set_common_name,
 };
 
-pub(super) fn add(forms: &mut Forms) {
+pub(super) fn add(cases: &mut CertificateCases) {
     let expired = |params| {
         modified(params, |params| {
             params.not_after = date_time_ymd(2020, 1, 1)
         })
     };
     let root = CertAndKey::self_signed(ca_params("dates"), DEFAULT_OPTIONS);
-    forms.add(
+    cases.add(
         "expired",
         NEITHER,
         &[&root.issue(expired(member_params()), DEFAULT_OPTIONS)],
@@ -24,7 +24,7 @@ pub(super) fn add(forms: &mut Forms) {
     let not_yet_valid = modified(member_params(), |params| {
         params.not_before = date_time_ymd(4000, 1, 1)
     });
-    forms.add(
+    cases.add(
         "not valid yet",
         NEITHER,
         &[&root.issue(not_yet_valid, DEFAULT_OPTIONS)],
@@ -41,7 +41,7 @@ pub(super) fn add(forms: &mut Forms) {
             DEFAULT_OPTIONS,
         );
         let leaf = old_root.issue(valid_since(member_params()), DEFAULT_OPTIONS);
-        forms.add(
+        cases.add(
             format!("valid since the year {year}"),
             BOTH,
             &[&leaf],
@@ -49,7 +49,7 @@ pub(super) fn add(forms: &mut Forms) {
         );
     }
     let expired_root = CertAndKey::self_signed(expired(ca_params("expired")), DEFAULT_OPTIONS);
-    forms.add(
+    cases.add(
         "an expired authority",
         NEITHER,
         &[&expired_root.issue(member_params(), DEFAULT_OPTIONS)],
@@ -57,7 +57,7 @@ pub(super) fn add(forms: &mut Forms) {
     );
     let expired_intermediate = root.issue(expired(ca_params("expired below")), DEFAULT_OPTIONS);
     let leaf = expired_intermediate.issue(member_params(), DEFAULT_OPTIONS);
-    forms.add(
+    cases.add(
         "an expired intermediate",
         NEITHER,
         &[&leaf, &expired_intermediate],
@@ -67,7 +67,7 @@ pub(super) fn add(forms: &mut Forms) {
         set_common_name(params, "expired lone")
     }));
     let self_signed = CertAndKey::self_signed(self_signed, DEFAULT_OPTIONS);
-    forms.add(
+    cases.add(
         "trusted and expired",
         NEITHER,
         &[&self_signed],
@@ -80,7 +80,7 @@ pub(super) fn add(forms: &mut Forms) {
         })
     };
     // etcd checks the CRL only for client certificates.
-    forms.add(
+    cases.add(
         "revoked",
         SERVER,
         &[&root.issue(revoked(member_params()), DEFAULT_OPTIONS)],
@@ -88,7 +88,7 @@ pub(super) fn add(forms: &mut Forms) {
     );
     let intermediate = root.issue(revoked(ca_params("revoked below")), DEFAULT_OPTIONS);
     let leaf = intermediate.issue(member_params(), DEFAULT_OPTIONS);
-    forms.add(
+    cases.add(
         "a revoked intermediate",
         SERVER,
         &[&leaf, &intermediate],

@@ -74,7 +74,7 @@ fn a_healthy_member_serves_after_three_election_timeouts() {
 }
 
 #[test]
-fn service_is_not_required_without_a_healthy_majority() {
+fn availability_is_not_required_without_a_healthy_majority() {
     let with_second_fault = |fault, from, to| {
         with_hung_disk(failed_attempts(1, 21, 25), move |history| {
             history.add_fault(fault, &[2], from, to)
@@ -98,7 +98,7 @@ fn service_is_not_required_without_a_healthy_majority() {
 }
 
 #[test]
-fn service_is_not_required_under_a_leader_with_flaky_links() {
+fn availability_is_not_required_under_a_leader_with_flaky_links() {
     assert_accepted(with_fault(Fault::Deaf, failed_attempts(1, 21, 40)));
     assert_accepted(with_fault(Fault::Cut, failed_attempts(1, 51, 58)));
     assert_violation(

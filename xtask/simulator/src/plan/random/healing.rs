@@ -14,11 +14,11 @@
 
 use rand::Rng;
 
-use super::{ELECTION_CUES, PlanBuilder, REQUESTS, SETTLED_MS, SNAPSHOT_CUES, on_leader};
+use super::{ELECTION_TRIGGERS, PlanBuilder, REQUESTS, SETTLED_MS, SNAPSHOT_TRIGGERS, on_leader};
 use crate::plan::{Fault, Part, Plan, Strike, Task};
 
-/// Cues for the steps of self-healing.
-pub(super) const HEALING_CUES: [&str; 8] = [
+/// Triggers for the steps of self-healing.
+pub(super) const HEALING_TRIGGERS: [&str; 8] = [
     "this member's data is damaged",
     "disk: rename /data/member",
     "disk: sync /data/member.healing",
@@ -105,18 +105,18 @@ impl PlanBuilder {
             let for_ms = self.random_duration_ms() / 4;
             self.add_fault_step(at_ms, for_ms, loss);
             for _ in 0..self.choose(&[0, 1, 2, 4]) {
-                let cue = self.choose(
+                let trigger = self.choose(
                     &[
-                        &HEALING_CUES[..],
-                        &HEALING_CUES,
-                        &SNAPSHOT_CUES,
-                        &ELECTION_CUES,
+                        &HEALING_TRIGGERS[..],
+                        &HEALING_TRIGGERS,
+                        &SNAPSHOT_TRIGGERS,
+                        &ELECTION_TRIGGERS,
                     ]
                     .concat(),
                 );
                 let planned_fault = Strike {
                     fault: self.choose(&kinds),
-                    cue: Some((cue.into(), self.choose(&[0, 0, 0, 2, 20]))),
+                    cue: Some((trigger.into(), self.choose(&[0, 0, 0, 2, 20]))),
                     first: self.choose(&[0, 0, 0, 1, 2]),
                     members: self.choose(&[1, 1, 1, 2, 5]),
                     disk: self.random_volume(),

@@ -1,4 +1,4 @@
-//! Themes for flow control, and for health checks with slow or hung disks.
+//! Scenarios for flow control, and for health checks with slow or hung disks.
 
 use rand::Rng;
 

@@ -20,7 +20,7 @@ const FAULTS: [Fault; 9] = [
     Fault::Firewall,
 ];
 /// Log lines after which a fault is most dangerous, while scaling and while bootstrapping.
-const SCALING_CUES: [&str; 9] = [
+const SCALING_TRIGGERS: [&str; 9] = [
     "members file: adding",
     "members file: promoting",
     "members file: removing",
@@ -31,7 +31,7 @@ const SCALING_CUES: [&str; 9] = [
     "disk: rename /data/member",
     "moved the old files aside",
 ];
-const BOOTSTRAP_CUES: [&str; 4] = [
+const BOOTSTRAP_TRIGGERS: [&str; 4] = [
     "bootstrapping a cluster",
     "members file: joining",
     "starting local member",
@@ -66,7 +66,7 @@ impl PlanBuilder {
     fn edits_and_losses(&mut self) -> usize {
         match self.rng.random_range(0..6) {
             0 => self.add_random_fault(0, &[]),
-            1 | 2 => self.add_random_fault(0, &BOOTSTRAP_CUES),
+            1 | 2 => self.add_random_fault(0, &BOOTSTRAP_TRIGGERS),
             3 => self.add_edit(0),
             _ => {}
         }
@@ -75,7 +75,7 @@ impl PlanBuilder {
             self.add_edit(at_ms);
             for _ in 0..self.choose(&[0, 1, 1, 2]) {
                 let fault_at_ms = at_ms + self.random_duration_ms();
-                self.add_random_fault(fault_at_ms, &SCALING_CUES);
+                self.add_random_fault(fault_at_ms, &SCALING_TRIGGERS);
             }
         }
         for _ in 0..self.choose(&[0, 1, 1, 2]) {
@@ -91,12 +91,12 @@ impl PlanBuilder {
             };
             let at_ms = self.rng.random_range(6000..RUN_DURATION_MS - 10_000);
             self.add_fault_step(at_ms, 0, loss);
-            self.add_random_fault(at_ms, &SCALING_CUES);
+            self.add_random_fault(at_ms, &SCALING_TRIGGERS);
         }
         if self.rng.random_ratio(1, 3) {
-            let is_cued = self.rng.random();
+            let has_trigger = self.rng.random();
             let clones = Strike {
-                cue: self.cue_if(is_cued, &SCALING_CUES),
+                cue: self.random_trigger_if(has_trigger, &SCALING_TRIGGERS),
                 members: self.choose(&[1, 3, 5]),
                 ..on_leader(Fault::Clone)
             };
@@ -149,8 +149,13 @@ impl PlanBuilder {
         self.choose(&[1, 2, 3, 3])
     }
 
-    fn cue_if(&mut self, is_cued: bool, cues: &[&str]) -> Option<(String, u64)> {
-        is_cued.then(|| (self.choose(cues).into(), self.choose(&[0, 0, 2, 20, 300])))
+    fn random_trigger_if(&mut self, has_trigger: bool, triggers: &[&str]) -> Option<(String, u64)> {
+        has_trigger.then(|| {
+            (
+                self.choose(triggers).into(),
+                self.choose(&[0, 0, 2, 20, 300]),
+            )
+        })
     }
 
     fn add_edit(&mut self, at_ms: u64) {
@@ -172,10 +177,10 @@ impl PlanBuilder {
         self.add_fault_step(at_ms, delay_ms, on_leader(Fault::Edit(listing)));
     }
 
-    fn add_random_fault(&mut self, at_ms: u64, cues: &[&str]) {
-        let is_cued = !cues.is_empty() && self.rng.random_ratio(2, 3);
+    fn add_random_fault(&mut self, at_ms: u64, triggers: &[&str]) {
+        let has_trigger = !triggers.is_empty() && self.rng.random_ratio(2, 3);
         let planned_fault = Strike {
-            cue: self.cue_if(is_cued, cues),
+            cue: self.random_trigger_if(has_trigger, triggers),
             first: self.choose(&[0, 0, 0, 1, 2, 4]),
             members: self.choose(&[1, 1, 1, 2, 5]),
             ..on_leader(self.choose(&FAULTS))

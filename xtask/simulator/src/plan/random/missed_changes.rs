@@ -1,4 +1,4 @@
-//! A theme for a member that crashes while it catches up across membership changes.
+//! A scenario for a member that crashes while it catches up across membership changes.
 
 use super::{PARTIAL_WAL_WRITE, PlanBuilder, REQUESTS, RUN_DURATION_MS, on_leader};
 use crate::plan::{Fault, Strike, Task};

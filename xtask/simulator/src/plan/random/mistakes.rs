@@ -7,7 +7,7 @@
 
 use rand::Rng;
 
-use super::{PlanBuilder, healing::HEALING_CUES, on_leader};
+use super::{PlanBuilder, healing::HEALING_TRIGGERS, on_leader};
 use crate::plan::{Fault, Part, Plan, Strike, Task};
 
 /// Mistakes that a member can detect from its own files or flags. No combination of them may silently lose a write.
@@ -108,10 +108,13 @@ impl PlanBuilder {
     }
 
     fn with_random_target(&mut self, fault: Fault, members: usize) -> Strike {
-        let cue = (self.choose(&HEALING_CUES).into(), self.choose(&[0, 2, 20]));
+        let trigger = (
+            self.choose(&HEALING_TRIGGERS).into(),
+            self.choose(&[0, 2, 20]),
+        );
         Strike {
             fault,
-            cue: self.rng.random_ratio(1, 4).then_some(cue),
+            cue: self.rng.random_ratio(1, 4).then_some(trigger),
             first: self.rng.random_range(0..3),
             members,
             disk: self.random_volume(),

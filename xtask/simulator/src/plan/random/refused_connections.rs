@@ -1,8 +1,8 @@
-//! The theme for early elections: connections are refused because of a crash, or because of a firewall.
+//! The scenario for early elections: connections are refused because of a crash, or because of a firewall.
 
 use rand::Rng;
 
-use super::{ELECTION_CUES, MAX_FAULT_MS, PlanBuilder, REQUESTS, RUN_DURATION_MS, on_leader};
+use super::{ELECTION_TRIGGERS, MAX_FAULT_MS, PlanBuilder, REQUESTS, RUN_DURATION_MS, on_leader};
 use crate::plan::{
     Connections::{Among, Both, Inbound, Outbound},
     Fault, Strike, Task,
@@ -50,7 +50,7 @@ impl PlanBuilder {
                 self.random_fault(),
                 self.random_fault(),
             ];
-            self.add_faults(15, &[&kinds[..], &other_kinds].concat(), &ELECTION_CUES);
+            self.add_faults(15, &[&kinds[..], &other_kinds].concat(), &ELECTION_TRIGGERS);
         } else {
             for _ in 0..4 {
                 self.add_client(Task::Keys { bytes: 200 }, REQUESTS / 4);

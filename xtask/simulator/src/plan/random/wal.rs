@@ -1,11 +1,11 @@
-//! A theme for followers that catch up from the leader's WAL.
+//! A scenario for followers that catch up from the leader's WAL.
 
 use rand::Rng;
 
 use super::{PlanBuilder, REQUESTS, on_leader};
 use crate::plan::{Fault, Strike, Task};
 
-const SENDING_FROM_WAL_CUE: &str = "sending entries from the WAL";
+const SENDING_FROM_WAL_TRIGGER: &str = "sending entries from the WAL";
 
 impl PlanBuilder {
     /// A member is down while one leader after another is cut off, so that their WALs contain overwritten entries. The
@@ -41,7 +41,7 @@ impl PlanBuilder {
         if self.rng.random() {
             let fault = self.random_fault();
             let for_ms = self.random_duration_ms();
-            let cue = Some((SENDING_FROM_WAL_CUE.into(), self.choose(&[0, 2, 20])));
+            let cue = Some((SENDING_FROM_WAL_TRIGGER.into(), self.choose(&[0, 2, 20])));
             let first = self.choose(&[0, 0, 1, 2]);
             self.add_fault_step(
                 44_000,

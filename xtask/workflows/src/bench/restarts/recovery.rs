@@ -15,9 +15,9 @@ use tokio::task::JoinSet;
 
 use crate::{
     bench::{
-        figure::{
-            Figure,
+        measurement::{
             Kind::{NoisyCost, Plain},
+            Measurement,
         },
         puts::{key_name, load},
         report::Report,
@@ -49,8 +49,8 @@ const SETTLE_DELAY: Duration = Duration::from_secs(2);
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 const RECOVERY_TIME: &str = "recovery time (ms)";
 
-/// The figures of every measurement, for each of [`CASES`].
-type Samples = [Vec<Vec<Figure>>; 3];
+/// The measurements of every sample, for each of [`CASES`].
+type Samples = [Vec<Vec<Measurement>>; 3];
 
 /// Measures both servers alternately.
 pub fn bench(server: &Path, baseline: &Path, report: &mut Report) -> Result<()> {
@@ -89,7 +89,7 @@ fn round(server: &Path, samples: &mut Samples) -> Result<()> {
 }
 
 /// Measures the time from killing the leader until a surviving member acknowledges a new put.
-fn fail_over(cluster: &mut Cluster) -> Result<Vec<Figure>> {
+fn fail_over(cluster: &mut Cluster) -> Result<Vec<Measurement>> {
     sleep(SETTLE_DELAY);
     let leader = cluster.leader()?;
     let survivor = Client::lazy(&cluster.members[(leader + 1) % 3].client_url)?;
@@ -98,7 +98,7 @@ fn fail_over(cluster: &mut Cluster) -> Result<Vec<Figure>> {
     let started = Instant::now();
     cluster.members[leader].kill();
     block_on(probe_until_writable(&survivor))?;
-    let time = NoisyCost.figure(RECOVERY_TIME, started.elapsed().as_secs_f64() * 1e3);
+    let time = NoisyCost.measurement(RECOVERY_TIME, started.elapsed().as_secs_f64() * 1e3);
     cluster.start_all()?;
     Ok(vec![time])
 }
@@ -122,7 +122,7 @@ async fn probe_until_writable(client: &Client) -> Result<()> {
 }
 
 /// Measures the time from starting a follower that has missed some puts until it serves a linearizable read.
-fn catch_up(cluster: &mut Cluster, missed_puts: u64) -> Result<Vec<Figure>> {
+fn catch_up(cluster: &mut Cluster, missed_puts: u64) -> Result<Vec<Measurement>> {
     sleep(SETTLE_DELAY);
     let leader = cluster.leader()?;
     let follower = (leader + 1) % 3;
@@ -137,9 +137,9 @@ fn catch_up(cluster: &mut Cluster, missed_puts: u64) -> Result<Vec<Figure>> {
     let started = Instant::now();
     cluster.start(follower)?;
     wait_caught_up(cluster, follower)?;
-    let time = NoisyCost.figure(RECOVERY_TIME, started.elapsed().as_secs_f64() * 1e3);
+    let time = NoisyCost.measurement(RECOVERY_TIME, started.elapsed().as_secs_f64() * 1e3);
     let snapshots = cluster.members[follower].metric("etcd_network_snapshot_receive_success");
-    let snapshots = Plain.figure("snapshots received", snapshots.unwrap_or_default());
+    let snapshots = Plain.measurement("snapshots received", snapshots.unwrap_or_default());
     Ok(vec![time, snapshots])
 }
 

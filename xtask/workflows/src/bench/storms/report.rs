@@ -1,4 +1,4 @@
-//! The figures of an overload case, and the limits that they must meet.
+//! The measurements of an overload case, and the limits that they must meet.
 //!
 //! | limit | also with `--short` | also with `--container` |
 //! |---|---|---|
@@ -16,7 +16,7 @@ use std::fmt;
 use serde_json::Value;
 
 use super::observers::Observations;
-use crate::bench::figure::{Figure, Kind::Plain, PEAK_MEMORY};
+use crate::bench::measurement::{Kind::Plain, Measurement, PEAK_MEMORY};
 
 /// The maximum memory usage of a member.
 const MEMORY_MB_MAX: f64 = 1000.0;
@@ -53,7 +53,7 @@ pub struct OverloadResult {
     pub member_loss: Option<String>,
     pub elections: u64,
     pub observations: Observations,
-    /// The figures of the busy clients.
+    /// The measurements of the busy clients.
     pub busy_stats: Value,
     /// The output of `etcdctl top`, unless it listed the busy clients first. It is checked only for node-bin.
     pub top_mismatch: Option<String>,
@@ -87,8 +87,7 @@ impl OverloadResult {
         };
         let mut violations = Vec::new();
         // An unoptimised server may need the whole of a short run for its first response.
-        if !self.has_served()
-            && (strictness != Strictness::Short || self.busy_figure("failed") > 0.0)
+        if !self.has_served() && (strictness != Strictness::Short || self.busy_stat("failed") > 0.0)
         {
             violations.push("the busy clients were not served".into());
         }
@@ -130,26 +129,25 @@ impl OverloadResult {
     /// response is too large.
     fn has_served(&self) -> bool {
         let error = self.busy_stats["last_error"].as_str().unwrap_or_default();
-        self.busy_figure("done") > 0.0
-            || self.busy_figure("bytes")
-                > HANDSHAKES_BYTES + ERROR_BYTES * self.busy_figure("failed")
+        self.busy_stat("done") > 0.0
+            || self.busy_stat("bytes") > HANDSHAKES_BYTES + ERROR_BYTES * self.busy_stat("failed")
             || error
                 .replace("%20", " ")
                 .contains("send message larger than max")
     }
 
-    fn busy_figure(&self, figure: &str) -> f64 {
-        self.busy_stats[figure].as_f64().unwrap_or_default()
+    fn busy_stat(&self, name: &str) -> f64 {
+        self.busy_stats[name].as_f64().unwrap_or_default()
     }
 
     /// The rate at which the busy clients wrote or read data.
     fn busy_mb_per_second(&self) -> f64 {
-        self.busy_figure("bytes") / 1e6 / self.busy_figure("seconds")
+        self.busy_stat("bytes") / 1e6 / self.busy_stat("seconds")
     }
 
-    /// The figures for the page. They are infinite if a member was lost.
-    pub fn figures(&self) -> Vec<Figure> {
-        let figures = [
+    /// The measurements for the page. They are infinite if a member was lost.
+    pub fn measurements(&self) -> Vec<Measurement> {
+        let measurements = [
             (PEAK_MEMORY, self.peak_mb),
             (
                 "p99 latency of the quiet client (ms)",
@@ -165,11 +163,11 @@ impl OverloadResult {
                 (self.busy_mb_per_second() * 100.0).round() / 100.0,
             ),
         ];
-        let figure = |(name, value)| match self.member_loss {
-            Some(_) => Plain.figure(name, f64::INFINITY),
-            None => Plain.figure(name, value),
+        let to_measurement = |(name, value)| match self.member_loss {
+            Some(_) => Plain.measurement(name, f64::INFINITY),
+            None => Plain.measurement(name, value),
         };
-        figures.map(figure).into()
+        measurements.map(to_measurement).into()
     }
 }
 
@@ -276,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn busy_clients_are_compared_only_with_a_server_that_survives() {
+    fn throughput_regressions_are_reported_only_if_the_baseline_server_survived() {
         let with_bytes = |bytes: u64| OverloadResult {
             busy_stats: json!({ "bytes": bytes, "seconds": 1 }),
             ..OverloadResult::default()

@@ -15,9 +15,9 @@ use super::client::CountingStream;
 use crate::{
     bench::{
         clients::LoadResult,
-        figure::{
-            Figure,
+        measurement::{
             Kind::{Cost, NoisyCost, Plain, Rate},
+            Measurement,
         },
         median,
         rounds::{Case, Server, multi_round, single_round},
@@ -92,14 +92,14 @@ fn run_put_to_event(server: &Server<'_>, key: &str) -> Result<LoadResult> {
     server.run(&load)
 }
 
-fn measure_latency(server: &Server<'_>) -> Result<Vec<Figure>> {
+fn measure_latency(server: &Server<'_>) -> Result<Vec<Measurement>> {
     let result = run_put_to_event(server, "latency")?;
     Ok(vec![
-        Cost.figure("median latency (µs)", result.figure("/event_us/p50")?),
-        NoisyCost.figure("p99 latency (µs)", result.figure("/event_us/p99")?),
-        Cost.figure(
+        Cost.measurement("median latency (µs)", result.measurement("/event_us/p50")?),
+        NoisyCost.measurement("p99 latency (µs)", result.measurement("/event_us/p99")?),
+        Cost.measurement(
             "median latency of the put response (µs)",
-            result.figure("/answer_us/p50")?,
+            result.measurement("/answer_us/p50")?,
         ),
     ])
 }
@@ -120,12 +120,15 @@ fn run_fan_out(server: &Server<'_>, url: &str) -> Result<LoadResult> {
     server.run(&load)
 }
 
-fn measure_fan_out(server: &Server<'_>) -> Result<Vec<Figure>> {
+fn measure_fan_out(server: &Server<'_>) -> Result<Vec<Measurement>> {
     let result = run_fan_out(server, &server.endpoint)?;
-    let events = result.figure("/events")?;
+    let events = result.measurement("/events")?;
     Ok(vec![
-        Rate.figure("events per second", events / result.figure("/seconds")?),
-        Cost.figure(
+        Rate.measurement(
+            "events per second",
+            events / result.measurement("/seconds")?,
+        ),
+        Cost.measurement(
             "server CPU per event (µs)",
             result.cpu_seconds * 1e6 / events.max(1.0),
         ),
@@ -133,7 +136,7 @@ fn measure_fan_out(server: &Server<'_>) -> Result<Vec<Figure>> {
 }
 
 /// Measures fan-out through a gRPC proxy, which runs the same binary as the members.
-fn measure_proxy_fan_out(server: &Server<'_>) -> Result<Vec<Figure>> {
+fn measure_proxy_fan_out(server: &Server<'_>) -> Result<Vec<Measurement>> {
     let dir = crate::tempdir()?;
     let address = format!("127.0.0.1:{}", free_ports(1)?[0]);
     let mut proxy = workspace::new_command(&server.members[0].binary);
@@ -146,8 +149,8 @@ fn measure_proxy_fan_out(server: &Server<'_>) -> Result<Vec<Figure>> {
     let url = format!("http://{address}");
     eventually(PROXY_TIMEOUT, || block_on(Client::lazy(&url)?.revision()))?;
     let result = run_fan_out(server, &url)?;
-    let rate = result.figure("/events")? / result.figure("/seconds")?;
-    Ok(vec![Rate.figure("events per second", rate)])
+    let rate = result.measurement("/events")? / result.measurement("/seconds")?;
+    Ok(vec![Rate.measurement("events per second", rate)])
 }
 
 /// Puts per second by several clients.
@@ -163,11 +166,11 @@ fn puts_per_second(server: &Server<'_>) -> Result<f64> {
         "length_ms": ROUND_DURATION.as_millis(),
     });
     let result = server.run(&load)?;
-    Ok(result.figure("/calls")? / result.figure("/seconds")?)
+    Ok(result.measurement("/calls")? / result.measurement("/seconds")?)
 }
 
 /// A late watcher reads the history. The first round writes it.
-async fn measure_history_catch_up(server: &Server<'_>) -> Result<Vec<Figure>> {
+async fn measure_history_catch_up(server: &Server<'_>) -> Result<Vec<Measurement>> {
     let client = Client::lazy(&server.endpoint)?;
     let marker = client.get("history-begins-at").await?;
     let first_revision =
@@ -188,7 +191,7 @@ async fn measure_history_catch_up(server: &Server<'_>) -> Result<Vec<Figure>> {
     timeout(HISTORY_TIMEOUT, read)
         .await
         .with_context(|| format!("the history did not arrive within {HISTORY_TIMEOUT:?}"))??;
-    Ok(vec![Rate.figure(
+    Ok(vec![Rate.measurement(
         "events per second",
         HISTORY_KEYS as f64 / started.elapsed().as_secs_f64(),
     )])
@@ -211,7 +214,7 @@ async fn write_history(server: &Server<'_>) -> Result<i64> {
 }
 
 /// Measures event latency for one of many readers, with and without a stalled reader.
-async fn measure_stalled_reader(server: &Server<'_>) -> Result<Vec<Figure>> {
+async fn measure_stalled_reader(server: &Server<'_>) -> Result<Vec<Measurement>> {
     const KEY: &str = "stopped";
     let events = Arc::new(AtomicU64::new(0));
     let mut readers = JoinSet::new();
@@ -220,25 +223,25 @@ async fn measure_stalled_reader(server: &Server<'_>) -> Result<Vec<Figure>> {
         let stream = CountingStream::open(&client, vec![request::watch(KEY, "", 0)]).await?;
         stream.spawn_counter(&events, &mut readers);
     }
-    let baseline_p99 = run_put_to_event(server, KEY)?.figure("/event_us/p99")?;
+    let baseline_p99 = run_put_to_event(server, KEY)?.measurement("/event_us/p99")?;
     let watch_request = request::with_prev_kv(request::watch(KEY, "", 0));
     let stalled_client = Client::lazy(&server.endpoint)?;
     let _stalled_stream =
         CountingStream::open(&stalled_client, vec![watch_request; FAN_OUT_WATCHERS]).await?;
     let before = resident_bytes(server.members[0])?;
-    let stalled_p99 = run_put_to_event(server, KEY)?.figure("/event_us/p99")?;
+    let stalled_p99 = run_put_to_event(server, KEY)?.measurement("/event_us/p99")?;
     let memory_growth = resident_bytes(server.members[0])? - before;
     Ok(vec![
-        NoisyCost.figure("p99 latency before the stall (µs)", baseline_p99),
-        NoisyCost.figure("p99 latency during the stall (µs)", stalled_p99),
-        Plain.figure(
+        NoisyCost.measurement("p99 latency before the stall (µs)", baseline_p99),
+        NoisyCost.measurement("p99 latency during the stall (µs)", stalled_p99),
+        Plain.measurement(
             "memory growth during the stall (MiB)",
             memory_growth / f64::from(1 << 20),
         ),
     ])
 }
 
-async fn measure_idle_watchers(server: &Server<'_>) -> Result<Vec<Figure>> {
+async fn measure_idle_watchers(server: &Server<'_>) -> Result<Vec<Measurement>> {
     let measure_rates =
         || -> Result<Vec<f64>> { (0..IDLE_ROUNDS).map(|_| puts_per_second(server)).collect() };
     let mut baseline_rates = measure_rates()?;
@@ -262,8 +265,8 @@ async fn measure_idle_watchers(server: &Server<'_>) -> Result<Vec<Figure>> {
     let watched_rate = median(watched_rates);
     let watchers = (IDLE_CONNECTIONS * IDLE_STREAMS * IDLE_WATCHERS) as f64;
     Ok(vec![
-        NoisyCost.figure("memory per watcher (bytes)", memory_growth / watchers),
-        Rate.figure("puts per second without the watchers", baseline_rate),
-        Rate.figure("puts per second with the watchers", watched_rate),
+        NoisyCost.measurement("memory per watcher (bytes)", memory_growth / watchers),
+        Rate.measurement("puts per second without the watchers", baseline_rate),
+        Rate.measurement("puts per second with the watchers", watched_rate),
     ])
 }

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_and_creations_are_counted() {
+    fn a_watch_response_summary_has_the_created_flag_and_event_count() {
         let response = WatchResponse {
             header: Some(Default::default()),
             watch_id: 3,

@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn each_client_may_wait_twice_as_long_plus_a_second() {
+    fn client_latency_may_be_at_most_twice_that_of_etcd_plus_one_second() {
         assert!(matches!(verdict(&[(0, 5.0)], &[(0, 2.0)]), Passed(_)));
         assert!(matches!(verdict(&[(0, 5.1)], &[(0, 2.0)]), Slower(_)));
         let etcd = [(0, 2.0), (0, 0.1)];
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn more_errors_fail_regardless_of_latency() {
+    fn more_errors_than_etcd_fail_the_comparison_regardless_of_latency() {
         let etcd = [(0, 1.0), (1, 1.0)];
         assert!(matches!(verdict(&[(0, 1.0), (1, 1.0)], &etcd), Passed(_)));
         assert!(matches!(verdict(&[(1, 1.0), (0, 1.0)], &etcd), Failed(_)));
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn high_etcd_memory_usage_makes_a_mix_inconclusive() {
+    fn high_etcd_memory_usage_makes_the_comparison_inconclusive() {
         for (member_mb, proxy_mb, is_limited, is_conclusive) in [
             (134.0, 134.0, true, true),
             (135.0, 0.0, true, false),
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn node_bin_must_survive_an_inconclusive_mix() {
+    fn a_node_bin_crash_fails_even_an_inconclusive_comparison() {
         let mut node_bin = result_with(&[]);
         let mut etcd = result_with(&[]);
         node_bin.health_error = Some("n0 has ended".into());

@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn an_abandoned_lease_may_outlive_a_leadership_transfer_but_not_the_fault() {
+    fn an_abandoned_lease_may_expire_only_slightly_later_than_in_etcd() {
         let with_lifetime = |seconds| {
             record_with(|record| record.abandoned_lease_lifetime = Duration::from_secs(seconds))
         };
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_misleading_probe_is_a_regression_but_a_failing_one_is_not() {
+    fn a_health_probe_is_a_regression_only_if_it_disagrees_with_actual_availability() {
         let healthy = record_with_probes(true, true);
         let down = record_with_probes(false, false);
         assert!(regressions(&down, &healthy).is_empty() && regressions(&healthy, &down).is_empty());

@@ -3,7 +3,8 @@
 //! Each [`Invocation`] runs once with etcd, and with node-bin once per argument, with that argument moved to the front.
 //! The [`Effects`] must be equal. Each [`Recipe`] runs commands from the manual and checks their results.
 //!
-//! Every trial is a copy of this program in its own sandbox, which has an empty root directory and no route to the outside.
+//! Every test case runs in a copy of this binary in its own sandbox, which has an empty root directory and no route to
+//! the outside.
 
 mod catalog;
 mod clients;
@@ -29,12 +30,12 @@ use self::{effects::Effects, invocation::Invocation, manual::Manual, recipes::Re
 use super::parallel_map;
 use crate::{process::Process, sandbox, workspace};
 
-/// Number of concurrent trials. They mostly wait for elections.
+/// Number of concurrent test cases. They mostly wait for elections.
 const CONCURRENCY: usize = 6;
-/// Timeout of one trial.
-const TRIAL_TIMEOUT: Duration = Duration::from_secs(300);
-/// The variable that tells the process in a sandbox which trial to run.
-const TRIAL_ENV_VAR: &str = "COMPARE_SETTINGS_TRIAL";
+/// Timeout of one case.
+const CASE_TIMEOUT: Duration = Duration::from_secs(300);
+/// The variable that tells the process in a sandbox which case to run.
+const CASE_ENV_VAR: &str = "COMPARE_SETTINGS_TRIAL";
 
 /// Runs the invocations and recipes whose names contain `filter`, and prints every failure.
 pub fn compare(server: &Path, filter: &str) -> Result<()> {
@@ -59,22 +60,18 @@ pub fn compare(server: &Path, filter: &str) -> Result<()> {
     });
     let expected: Option<Vec<_>> = expected.into_iter().collect();
     let expected = expected.context("an invocation does not work with etcd itself")?;
-    let mut trials = Vec::new();
+    let mut cases = Vec::new();
     for (invocation, expected) in invocations.iter().zip(&expected) {
         let first_args = 0..invocation.arguments().len().max(1);
-        trials.extend(first_args.map(|first_arg| (invocation, expected, first_arg)));
+        cases.extend(first_args.map(|first_arg| (invocation, expected, first_arg)));
     }
-    let mut outcomes = parallel_map(
-        &trials,
-        CONCURRENCY,
-        |&(invocation, expected, first_arg)| {
-            let actual = collect_effects(invocation, Some(first_arg), server);
-            let outcome = actual.and_then(|actual| ensure_same_effects(expected, &actual));
-            print_if_error(outcome.with_context(|| invocation.describe(first_arg)))
-        },
-    );
+    let mut outcomes = parallel_map(&cases, CONCURRENCY, |&(invocation, expected, first_arg)| {
+        let actual = collect_effects(invocation, Some(first_arg), server);
+        let outcome = actual.and_then(|actual| ensure_same_effects(expected, &actual));
+        print_if_error(outcome.with_context(|| invocation.describe(first_arg)))
+    });
     outcomes.extend(parallel_map(&recipes, CONCURRENCY, |recipe| {
-        let outcome = spawn_trial(&json!({"name": recipe.name, "server": server}));
+        let outcome = spawn_case(&json!({"name": recipe.name, "server": server}));
         print_if_error(outcome.map(drop).with_context(|| recipe.name.clone()))
     }));
     let failure_count = outcomes.iter().filter(|outcome| outcome.is_none()).count();
@@ -85,29 +82,33 @@ pub fn compare(server: &Path, filter: &str) -> Result<()> {
     );
     println!(
         "{} starts have the same effects as with etcd, and {} recipes work, after {:?}",
-        trials.len(),
+        cases.len(),
         recipes.len(),
         started.elapsed()
     );
     Ok(())
 }
 
-/// Runs the trial of this sandbox, prints its result as JSON, and exits.
-pub fn run_trial(etcd: &Path) -> Result<()> {
-    let trial = workspace::parse_json(&env::var(TRIAL_ENV_VAR).context(TRIAL_ENV_VAR)?)?;
+/// Runs the test case assigned to this sandbox, prints its result as JSON, and exits.
+pub fn run_case(etcd: &Path) -> Result<()> {
+    let case_spec = workspace::parse_json(&env::var(CASE_ENV_VAR).context(CASE_ENV_VAR)?)?;
     let manual = Manual::read()?;
     let recipes = Recipe::all()?;
     let invocations = invocations(&manual)?;
-    let server = trial["server"].as_str().context("no server is named")?;
+    let server = case_spec["server"].as_str().context("no server is named")?;
     host::enter(Path::new(server), etcd)?;
     if let Some(invocation) = invocations
         .iter()
-        .find(|invocation| trial["name"] == invocation.name)
+        .find(|invocation| case_spec["name"] == invocation.name)
     {
-        let first_arg = trial["front"].as_u64().map(|first_arg| first_arg as usize);
+        let first_arg = case_spec["front"]
+            .as_u64()
+            .map(|first_arg| first_arg as usize);
         println!("{}", json!(effects::observe(invocation, first_arg)?));
     } else {
-        let recipe = recipes.iter().find(|recipe| trial["name"] == recipe.name);
+        let recipe = recipes
+            .iter()
+            .find(|recipe| case_spec["name"] == recipe.name);
         recipe.context("no such trial")?.run(&manual)?;
     }
     process::exit(0)
@@ -126,24 +127,24 @@ fn collect_effects(
     server: &Path,
 ) -> Result<Effects> {
     let output =
-        spawn_trial(&json!({"name": invocation.name, "front": first_arg, "server": server}))?;
+        spawn_case(&json!({"name": invocation.name, "front": first_arg, "server": server}))?;
     serde_json::from_str(&output).with_context(|| format!("the trial printed {output:?}"))
 }
 
-/// Runs a trial in a new sandbox, and returns its standard output.
-fn spawn_trial(trial: &serde_json::Value) -> Result<String> {
+/// Runs a case in a new sandbox, and returns its standard output.
+fn spawn_case(case_spec: &serde_json::Value) -> Result<String> {
     let mut outputs = [tempfile::tempfile()?, tempfile::tempfile()?];
     let mut command = sandbox::command()?;
     command
         .args(["compare", "settings"])
-        .env(TRIAL_ENV_VAR, trial.to_string())
-        // The trial names its server, so the sandbox must not run cargo to build one.
+        .env(CASE_ENV_VAR, case_spec.to_string())
+        // The case names its server, so the sandbox must not run cargo to build one.
         .envs([("SERVER_PROFILE", "dev"), ("XTASK_BUILT", "1")])
         // The sandbox exits when this pipe closes.
         .stdin(Stdio::piped())
         .stdout(outputs[0].try_clone()?)
         .stderr(outputs[1].try_clone()?);
-    let status = Process::start(&mut command)?.wait(TRIAL_TIMEOUT)?;
+    let status = Process::start(&mut command)?.wait(CASE_TIMEOUT)?;
     let output = &mut outputs[usize::from(!status.success())];
     let mut text = String::new();
     output.rewind()?;
@@ -168,7 +169,7 @@ fn ensure_same_effects(expected: &Effects, actual: &Effects) -> Result<()> {
     Ok(())
 }
 
-/// Prints a failure immediately, while the other trials continue.
+/// Prints a failure immediately, while the other cases continue.
 fn print_if_error<T>(outcome: Result<T>) -> Option<T> {
     outcome.inspect_err(|error| println!("{error:#}\n")).ok()
 }

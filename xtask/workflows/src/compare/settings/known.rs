@@ -72,7 +72,6 @@ pub const ALL: &[KnownDifference] = &[
     known("file peer-transport-security:", "verdict", EMPTY_VALUE),
     known("file corrupt-check-time: 1m", "verdict", FLAG_SYNTAX),
     known("file log-outputs: stderr", "verdict", FLAG_SYNTAX),
-    known("file name: 5", "verdict", UNQUOTED_NUMBER),
     known("file initial-cluster-token: 5", "verdict", UNQUOTED_NUMBER),
     known(
         "file auto-compaction-retention: 1",

@@ -39,7 +39,7 @@ use crate::{
 const PAGE_SIZE: usize = 4096;
 const COMMITS: usize = 120;
 /// Number of corrupt databases to repair.
-const TRIALS: usize = 80;
+const CORRUPT_DB_COUNT: usize = 80;
 /// The WAL entry with this value is corrupted, so the start of the log is lost.
 const FIRST_VALUE: &[u8] = b"the first value";
 
@@ -86,7 +86,7 @@ pub(in crate::interop) fn lost_writes(server: &Path, etcd: &GoEtcd) -> Result<()
             }
         }
         let mut intact_count = 0;
-        for (image, name) in images_with_stale_page(&images, rng).take(TRIALS) {
+        for (image, name) in images_with_stale_page(&images, rng).take(CORRUPT_DB_COUNT) {
             let (is_intact, _) = repair(&image).with_context(|| name.to_owned())?;
             intact_count += usize::from(is_intact);
             println!("{name}: {}", if is_intact { "whole" } else { "refused" });
@@ -205,7 +205,7 @@ fn images_with_stale_page<'i>(
     rng: &mut SmallRng,
 ) -> impl Iterator<Item = (Vec<u8>, String)> + use<'i> {
     let page = |commit: usize, number: usize| images[commit].chunks(PAGE_SIZE).nth(number);
-    let mut trials = Vec::new();
+    let mut candidates = Vec::new();
     for number in 2..images[images.len() - 1].len() / PAGE_SIZE {
         // For each earlier content of this page, the last commit that had it.
         let mut earlier_commits = Vec::new();
@@ -213,7 +213,7 @@ fn images_with_stale_page<'i>(
             if page(new - 1, number) != page(new, number) {
                 earlier_commits.push(new - 1);
             }
-            trials.extend(
+            candidates.extend(
                 earlier_commits
                     .iter()
                     .rev()
@@ -222,19 +222,21 @@ fn images_with_stale_page<'i>(
             );
         }
     }
-    trials.shuffle(rng);
-    trials.into_iter().filter_map(move |(new, old, number)| {
-        let mut image = images[new].clone();
-        image
-            .chunks_mut(PAGE_SIZE)
-            .nth(number)?
-            .copy_from_slice(page(old, number)?);
-        let txid_bytes = |meta: usize| image[meta * PAGE_SIZE + 64..].first_chunk().copied();
-        let [first, second] = [0, 1].map(|meta| txid_bytes(meta).map(u64::from_le_bytes));
-        image[usize::from(second < first) * PAGE_SIZE..][..PAGE_SIZE].fill(0);
-        let name = format!("page {number} of commit {old} in commit {new}");
-        (Some(hash_rows(&image)?) != hash_rows(&images[new])).then_some((image, name))
-    })
+    candidates.shuffle(rng);
+    candidates
+        .into_iter()
+        .filter_map(move |(new, old, number)| {
+            let mut image = images[new].clone();
+            image
+                .chunks_mut(PAGE_SIZE)
+                .nth(number)?
+                .copy_from_slice(page(old, number)?);
+            let txid_bytes = |meta: usize| image[meta * PAGE_SIZE + 64..].first_chunk().copied();
+            let [first, second] = [0, 1].map(|meta| txid_bytes(meta).map(u64::from_le_bytes));
+            image[usize::from(second < first) * PAGE_SIZE..][..PAGE_SIZE].fill(0);
+            let name = format!("page {number} of commit {old} in commit {new}");
+            (Some(hash_rows(&image)?) != hash_rows(&images[new])).then_some((image, name))
+        })
 }
 
 /// Reads a snapshot file, and removes it.

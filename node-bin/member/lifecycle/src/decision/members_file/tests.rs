@@ -30,7 +30,7 @@ fn member(name: char) -> Member {
 
 /// Returns the list and the responses of `b`, `c` and so on. `specs` has one word per peer, made of flags joined by
 /// `+`.
-fn peers(specs: &str) -> (MemberList, Survey) {
+fn peers(specs: &str) -> (MemberList, PeerResponses) {
     let names = ('a'..).take(1 + specs.split_whitespace().count());
     let entries: String = names
         .map(|name| format!("{name}={},", peer_url(name)))
@@ -91,8 +91,9 @@ fn peers(specs: &str) -> (MemberList, Survey) {
             }),
         )
     };
-    let survey = Survey(('b'..).zip(specs.split_whitespace()).map(respond).collect());
-    (list, survey)
+    let peer_responses =
+        PeerResponses(('b'..).zip(specs.split_whitespace()).map(respond).collect());
+    (list, peer_responses)
 }
 
 fn plan(conditions: &str, responses: &str) -> String {
@@ -103,10 +104,10 @@ fn plan(conditions: &str, responses: &str) -> String {
     ];
     let mut config = Config::from_flags(&flags).unwrap();
     let settings = config.healing.clone().unwrap().members_file.unwrap();
-    let (list, survey) = peers(responses);
+    let (list, peer_responses) = peers(responses);
     let mut observation = Observation::new(settings, Ok(list.into()), MemberId(1000));
-    observation.wal_id_survey = survey.clone();
-    observation.survey = survey;
+    observation.wal_id_responses = peer_responses.clone();
+    observation.peer_responses = peer_responses;
     observation.has_listened = true;
     let mut local = LocalState {
         wal_ids: Some(IDS),
@@ -161,7 +162,7 @@ fn plan(conditions: &str, responses: &str) -> String {
 }
 
 #[test]
-fn plans_follow_the_safety_rules_in_the_manual() {
+fn members_file_startup_decisions_follow_the_documented_safety_rules() {
     #[rustfmt::skip]
     let rows = [
         // Bootstrapping requires all listed members.
@@ -212,7 +213,7 @@ fn plans_follow_the_safety_rules_in_the_manual() {
     }
 }
 
-/// Returns the verdict after a sequence of surveys and restarts.
+/// Returns the verdict after a sequence of peer query rounds and restarts.
 fn admission(rounds: &str) -> &'static str {
     let mut check = AdmissionCheck::new(LOCAL_CLUSTER, None, Conflicts::new());
     let mut verdict = "";
@@ -225,11 +226,15 @@ fn admission(rounds: &str) -> &'static str {
             );
             continue;
         }
-        let (list, survey) = peers(round.trim_start_matches("unreadable"));
+        let (list, peer_responses) = peers(round.trim_start_matches("unreadable"));
         if !round.starts_with("unreadable") {
-            check.dismiss_unlisted(&list, &['a', 'b', 'c'].map(peer_url).into(), &survey);
+            check.dismiss_unlisted(
+                &list,
+                &['a', 'b', 'c'].map(peer_url).into(),
+                &peer_responses,
+            );
         }
-        check.observe(&list, survey);
+        check.observe(&list, peer_responses);
         verdict = match (
             check.conflict(&list, true),
             check.newer_membership(&list, 6),
@@ -243,7 +248,7 @@ fn admission(rounds: &str) -> &'static str {
 }
 
 #[test]
-fn admission_follows_the_safety_rules_in_the_manual() {
+fn the_decision_to_serve_clients_follows_the_documented_safety_rules() {
     #[rustfmt::skip]
     let rows = [
         ("silent silent", "admitted"),

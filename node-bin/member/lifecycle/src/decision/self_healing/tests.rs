@@ -126,7 +126,7 @@ fn healing_requires_a_quorum_that_agrees_on_the_leader() {
 }
 
 #[test]
-fn plans_follow_the_safety_rules_in_the_manual() {
+fn self_heal_decisions_follow_the_documented_safety_rules() {
     type Row = (fn(&mut Case), &'static str);
     #[rustfmt::skip]
     let rows: &[Row] = &[

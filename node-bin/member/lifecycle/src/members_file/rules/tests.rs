@@ -60,7 +60,7 @@ fn decide(list: &MemberList, members: &str, states: &str) -> String {
         is_healthy: true,
         list,
         members: &members.chars().map(member).collect::<Vec<_>>(),
-        survey: &Survey(('b'..).zip(states.chars()).map(respond).collect()),
+        peer_responses: &PeerResponses(('b'..).zip(states.chars()).map(respond).collect()),
         max_learners: 1,
     };
     let stalled_learners = view
@@ -115,7 +115,7 @@ fn the_leader_takes_one_safe_step_or_names_what_blocks_it() {
 }
 
 #[test]
-fn a_changed_url_or_name_changes_nothing() {
+fn a_changed_url_or_name_in_the_members_file_is_reported_but_not_applied() {
     for (list, expected) in [
         ("a=http://a:1,b=http://b:2", "url_changed b"),
         ("a=http://a:1,b=http://b:1,x=http://c:1", "url_changed x"),
@@ -126,7 +126,7 @@ fn a_changed_url_or_name_changes_nothing() {
 }
 
 #[test]
-fn every_removal_has_a_reason_and_leaves_a_live_majority_that_holds_the_list() {
+fn only_unlisted_or_healing_members_are_removed_and_a_live_majority_remains() {
     const KINDS: [char; 5] = ['r', 'u', 'o', 'h', '-'];
     let mut removals = 0;
     for (subset, voters) in (1..32).flat_map(|set| (1..=5).map(move |n| (set, &"abcde"[..n]))) {

@@ -63,7 +63,7 @@ impl Member {
 }
 
 #[test]
-fn a_day_of_kubernetes_saw_tooth_needs_at_most_one_defragmentation() {
+fn a_day_of_periodic_growth_and_compaction_needs_at_most_one_defragmentation() {
     let sawtooth = |second, usage: &mut SpaceUsage| usage.in_use = (50 + second % 300) * MB;
     assert_eq!(Member::new(350, 50).run(24 * 3600, sawtooth), []);
     let steps = Member::new(750, 50).run(24 * 3600, sawtooth);

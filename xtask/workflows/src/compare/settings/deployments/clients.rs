@@ -20,7 +20,7 @@ use transport_http::{
 use super::host::{ADDRESS, Identities};
 use crate::client::block_on;
 
-/// Timeout of a request. A timeout fails the trial, so that a slow server is not mistaken for a strict one.
+/// Timeout of a request. A timeout fails the test case, so that a slow server is not mistaken for a strict one.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// A gRPC message starts with a compression flag and a 32-bit length.
 const GRPC_PREFIX_BYTES: usize = 5;

@@ -1,4 +1,4 @@
-//! The machine that a trial sees: its binaries, its network, and the files that an installer would have written.
+//! The machine that a test case sees: its binaries, its network, and the files that an installer would have written.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,7 +33,7 @@ const HOSTNAME: &str = "node1";
 /// A client's certificate and key are `PATH.crt` and `PATH.key`. These paths are keyed by a description of the issuer.
 pub type Identities = BTreeMap<String, String>;
 
-/// Returns an error that names what is missing if this system cannot run trials.
+/// Returns an error that names what is missing if this system cannot run the test cases.
 pub fn check_supported() -> Result<()> {
     sandbox::check()?;
     let mut network = workspace::command("unshare --net --map-root-user sh -ec");

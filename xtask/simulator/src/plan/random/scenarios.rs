@@ -1,16 +1,17 @@
-//! Plan themes: situations that rarely arise by chance.
+//! Plan scenarios: situations that rarely arise by chance.
 
 use rand::Rng;
 
 use super::{
-    ELECTION_CUES, FULL_DISK_FAULTS, LONG_FAULT_MS, MAX_FAULT_MS, MEMBERSHIP_CUES, PlanBuilder,
-    REQUESTS, RUN_DURATION_MS, SETTLED_MS, SNAPSHOT_CUES, STORAGE_CUES, on_leader,
+    ELECTION_TRIGGERS, FULL_DISK_FAULTS, LONG_FAULT_MS, MAX_FAULT_MS, MEMBERSHIP_TRIGGERS,
+    PlanBuilder, REQUESTS, RUN_DURATION_MS, SETTLED_MS, SNAPSHOT_TRIGGERS, STORAGE_TRIGGERS,
+    on_leader,
 };
 use crate::plan::{Fault, Strike, Task, Volume};
 
 impl PlanBuilder {
-    /// Chooses a theme, and returns it with its name.
-    pub(super) fn choose_theme(&mut self) -> (&'static str, fn(&mut PlanBuilder) -> usize) {
+    /// Chooses a scenario, and returns it with its name.
+    pub(super) fn choose_scenario(&mut self) -> (&'static str, fn(&mut PlanBuilder) -> usize) {
         match self.rng.random_range(0..200) {
             0 => ("large", PlanBuilder::large_dataset),
             1..15 => ("handovers", PlanBuilder::leadership_transfers),
@@ -42,7 +43,7 @@ impl PlanBuilder {
     }
 }
 
-/// Each theme adds its steps, and returns the number of members.
+/// Each scenario adds its steps, and returns the number of members.
 impl PlanBuilder {
     pub(super) fn random_mix(&mut self) -> usize {
         self.add_default_steps();
@@ -54,10 +55,10 @@ impl PlanBuilder {
             count,
             &kinds,
             &[
-                &ELECTION_CUES[..],
-                &SNAPSHOT_CUES,
-                &MEMBERSHIP_CUES,
-                &STORAGE_CUES,
+                &ELECTION_TRIGGERS[..],
+                &SNAPSHOT_TRIGGERS,
+                &MEMBERSHIP_TRIGGERS,
+                &STORAGE_TRIGGERS,
             ]
             .concat(),
         );
@@ -106,10 +107,10 @@ impl PlanBuilder {
         );
         // Each former leader is unable to send for about one lease TTL.
         for at_ms in (4000..RUN_DURATION_MS - MAX_FAULT_MS).step_by(3000) {
-            let cue = ("became follower".into(), 0);
+            let trigger = ("became follower".into(), 0);
             let for_ms = self.choose(&[700, 1500, 2200]);
             let mute = Strike {
-                cue: Some(cue),
+                cue: Some(trigger),
                 ..on_leader(Fault::Mute)
             };
             self.add_fault_step(at_ms, for_ms, mute);
@@ -143,7 +144,7 @@ impl PlanBuilder {
             Fault::SlowDisk { ms: 400 },
             Fault::Split,
         ];
-        self.add_faults(18, &kinds, &ELECTION_CUES);
+        self.add_faults(18, &kinds, &ELECTION_TRIGGERS);
         for _ in 0..3 {
             let power_loss = Strike {
                 members: 3,
@@ -173,7 +174,7 @@ impl PlanBuilder {
             self.random_fault(),
             self.random_fault(),
         ];
-        self.add_faults(12, &kinds, &SNAPSHOT_CUES);
+        self.add_faults(12, &kinds, &SNAPSHOT_TRIGGERS);
         // Slow transfers of many blocks, which get interrupted.
         if self.rng.random() {
             self.flags.push("--snapshot-bytes-per-second=64KiB");
@@ -206,7 +207,7 @@ impl PlanBuilder {
             self.add_fault_pair(Fault::Replace, removed_member, "removed member", power_loss);
         }
         let kinds = [Fault::PowerLoss, self.random_fault()];
-        self.add_faults(6, &kinds, &MEMBERSHIP_CUES);
+        self.add_faults(6, &kinds, &MEMBERSHIP_TRIGGERS);
         2
     }
 

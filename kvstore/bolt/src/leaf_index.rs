@@ -1,10 +1,10 @@
 //! Partial reads of long leaves that mix small and large rows.
 //!
-//! A leaf's checksum covers all of its pages, so it cannot verify a part of the leaf. An [`Outline`] has a checksum for
-//! each small value instead. Outlines exist only in the page cache, which leaves the file format unchanged and makes
-//! them work for files that bbolt wrote.
+//! A leaf's checksum covers all of its pages, so it cannot verify a part of the leaf. A [`LeafIndex`] has a checksum
+//! for each small value instead. Leaf indexes exist only in the page cache, which leaves the file format unchanged and
+//! makes them work for files that bbolt wrote.
 //!
-//! Invariant: an outline is only built from a leaf that was just validated or written, and every value that is read
+//! Invariant: a leaf index is only built from a leaf that was just validated or written, and every value that is read
 //! through it is verified against it.
 
 use std::ops::Range;
@@ -20,22 +20,22 @@ use super::{
 };
 
 /// A leaf is read in full if the requested values make up at least `1 / PARTIAL_READ_DIVISOR` of it. A long leaf of
-/// equally large rows has fewer rows than this, so it never gets an outline.
+/// equally large rows has fewer rows than this, so it never gets a leaf index.
 const PARTIAL_READ_DIVISOR: usize = 8;
 /// Two values are fetched in one read if at most this many bytes lie between them.
 const GAP_BYTES_MAX: usize = 4096;
 
 /// The keys of a leaf and the locations of its values.
 #[derive(Clone, Debug)]
-pub(super) struct Outline {
-    /// Has the page number and the keys of the leaf. Each value is the offset, length and checksum of the real value.
-    pub index: Page,
+pub(super) struct LeafIndex {
+    /// Has the page ID and the keys of the leaf. Each value is the offset, length and checksum of the real value.
+    pub keys: Page,
     leaf_bytes: usize,
 }
 
-impl Outline {
-    /// Builds the outline of a valid leaf, unless the leaf is short or has no small values.
-    pub(crate) fn from_leaf(number: u64, leaf: &[u8], page_size: usize) -> Option<Outline> {
+impl LeafIndex {
+    /// Builds the index of a valid leaf, unless the leaf is short or has no small values.
+    pub(crate) fn from_leaf(page_id: u64, leaf: &[u8], page_size: usize) -> Option<LeafIndex> {
         let is_small = |value: &Range<usize>| value.len() * PARTIAL_READ_DIVISOR < leaf.len();
         let is_long = leaf.len() > WIDE_PAGES * page_size;
         if !is_long || !leaf_rows(leaf).any(|(_, value)| is_small(&value)) {
@@ -59,8 +59,8 @@ impl Outline {
         }
         // Copying drops the spare capacity, which the cache would not account for.
         let bytes = Bytes::copy_from_slice(&index.encode_inline());
-        Some(Outline {
-            index: Page::inline(number, bytes).ok()?,
+        Some(LeafIndex {
+            keys: Page::inline(page_id, bytes).ok()?,
             leaf_bytes: leaf.len(),
         })
     }
@@ -74,17 +74,17 @@ impl Outline {
         page_size: usize,
         load: impl FnOnce() -> Result<Page, BoltError>,
     ) -> Result<Vec<Bytes>, BoltError> {
-        let number = self.index.number;
+        let page_id = self.keys.id;
         let requested_bytes: usize = positions
             .iter()
             .map(|position| self.span(*position).len())
             .sum();
         if requested_bytes * PARTIAL_READ_DIVISOR >= self.leaf_bytes {
             let leaf = load()?;
-            let is_same = |position: &usize| leaf.key(*position) == self.index.key(*position);
-            if !leaf.is_leaf || leaf.len() != self.index.len() || !positions.iter().all(is_same) {
+            let is_same = |position: &usize| leaf.key(*position) == self.keys.key(*position);
+            if !leaf.is_leaf || leaf.len() != self.keys.len() || !positions.iter().all(is_same) {
                 return Err(corrupt_page(
-                    number,
+                    page_id,
                     "the page changed on disk unexpectedly",
                 ));
             }
@@ -100,13 +100,16 @@ impl Outline {
             let start = self.span(run[0]).start;
             let end = self.span(run[run.len() - 1]).end;
             let mut bytes = vec![0; end - start];
-            disk.read(number * page_size as u64 + start as u64, &mut bytes)?;
+            disk.read(page_id * page_size as u64 + start as u64, &mut bytes)?;
             let bytes = Bytes::from(bytes);
             for position in run {
                 let span = self.span(*position);
                 let value = bytes.slice(span.start - start..span.end - start);
                 if crc32c::crc32c(&value) != self.field(*position, 2) {
-                    return Err(corrupt_page(number, "the checksum of a row does not match"));
+                    return Err(corrupt_page(
+                        page_id,
+                        "the checksum of a row does not match",
+                    ));
                 }
                 values.push(value);
             }
@@ -121,6 +124,6 @@ impl Outline {
     }
 
     fn field(&self, position: usize, field: usize) -> u32 {
-        u32_at(self.index.row(position).1, field * size_of::<u32>()).unwrap_or_default()
+        u32_at(self.keys.row(position).1, field * size_of::<u32>()).unwrap_or_default()
     }
 }

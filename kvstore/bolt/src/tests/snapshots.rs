@@ -1,4 +1,4 @@
-//! A missing checksum is detected, and an image contains only validated pages of its own state.
+//! A missing checksum is detected, and a snapshot contains only validated pages of its own state.
 
 use super::{simulated::SimulatedDisk, *};
 use crate::disk::Disk;
@@ -17,29 +17,29 @@ fn database_with_stale_pages() -> (SimulatedDisk, Database) {
 }
 
 fn read_in_chunks(view: &FileView, chunk_size: usize) -> Result<Vec<u8>, BoltError> {
-    let mut image = vec![1; view.image_len() as usize];
-    for (index, buffer) in image.chunks_mut(chunk_size).enumerate() {
+    let mut snapshot = vec![1; view.image_len() as usize];
+    for (index, buffer) in snapshot.chunks_mut(chunk_size).enumerate() {
         view.read_image((index * chunk_size) as u64, buffer)?;
     }
-    Ok(image)
+    Ok(snapshot)
 }
 
 #[test]
-fn a_lost_sector_or_page_is_detected_on_open_and_in_an_image() {
+fn a_zeroed_sector_or_page_is_detected_on_open_and_when_reading_a_db_snapshot() {
     let (disk, database) = database_with_stale_pages();
-    let image = read_image(&database.view());
+    let snapshot = read_snapshot(&database.view());
     let mut detected = 0;
     for len in [512, 4096] {
-        for offset in (2 * 4096..image.len()).step_by(len) {
-            let original = &image[offset..offset + len];
+        for offset in (2 * 4096..snapshot.len()).step_by(len) {
+            let original = &snapshot[offset..offset + len];
             let zeros = vec![0; len];
             if original == zeros {
                 continue;
             }
             disk.write(offset as u64, &zeros).unwrap();
             let open_result = open(&disk.content()).map(drop);
-            let image_result = read_in_chunks(&database.view(), 10_000).map(drop);
-            for outcome in [open_result, image_result] {
+            let snapshot_result = read_in_chunks(&database.view(), 10_000).map(drop);
+            for outcome in [open_result, snapshot_result] {
                 assert!(
                     matches!(outcome, Err(BoltError::Damaged { .. })),
                     "{offset}"
@@ -53,13 +53,13 @@ fn a_lost_sector_or_page_is_detected_on_open_and_in_an_image() {
 }
 
 #[test]
-fn reading_an_image_rejects_a_stale_page_with_a_valid_checksum() {
+fn reading_a_db_snapshot_rejects_a_stale_page_with_a_valid_checksum() {
     let (disk, database) = database_with_stale_pages();
     let view = database.view();
     let tree::Root::Tree(root) = view.state().buckets[0].root else {
         panic!("the bucket is too large to be inline");
     };
-    let number = database.file.load(root, u64::MAX).unwrap().child(0);
+    let page_id = database.file.load(root, u64::MAX).unwrap().child(0);
     let mut node = node::Node::default();
     let mut page = Vec::new();
     node.push(node::Element {
@@ -67,15 +67,15 @@ fn reading_an_image_rejects_a_stale_page_with_a_valid_checksum() {
         value: b"row",
         kind: node::Kind::Row,
     });
-    node.encode_pages(number, 4096, &mut page);
-    disk.write(number * 4096, &page).unwrap();
-    let image_result = read_in_chunks(&view, 1 << 20);
-    assert!(matches!(image_result, Err(BoltError::Damaged { page, .. }) if page == number));
+    node.encode_pages(page_id, 4096, &mut page);
+    disk.write(page_id * 4096, &page).unwrap();
+    let snapshot_result = read_in_chunks(&view, 1 << 20);
+    assert!(matches!(snapshot_result, Err(BoltError::Damaged { page, .. }) if page == page_id));
 }
 
 #[test]
-fn pages_with_a_checksum_and_without_a_gap_are_read_and_checked() {
-    let mut file = read_image(&database_with_stale_pages().1.view());
+fn checksums_are_verified_on_pages_without_the_checksum_marker() {
+    let mut file = read_snapshot(&database_with_stale_pages().1.view());
     let expected = read_all(&file).unwrap();
     for_each_page(&mut file, |page| {
         close_gap(page);
@@ -89,25 +89,25 @@ fn pages_with_a_checksum_and_without_a_gap_are_read_and_checked() {
 }
 
 #[test]
-fn an_image_has_no_stale_rows_for_any_chunk_size() {
+fn a_db_snapshot_has_no_stale_rows_for_any_chunk_size() {
     let (disk, database) = database_with_stale_pages();
     let has_old_rows = |file: &[u8]| file.windows(8).any(|bytes| bytes == [0xEE; 8]);
     let view = database.view();
-    let image = read_image(&view);
-    assert!(has_old_rows(&disk.content()) && !has_old_rows(&image));
-    assert_eq!(read_all(&image).unwrap()[0].1, read_rows(&view, b"key"));
+    let snapshot = read_snapshot(&view);
+    assert!(has_old_rows(&disk.content()) && !has_old_rows(&snapshot));
+    assert_eq!(read_all(&snapshot).unwrap()[0].1, read_rows(&view, b"key"));
     for chunk_size in [7, 1000, 4096, 4100, 3 * 4096, 50_000] {
         assert!(
-            read_in_chunks(&view, chunk_size).unwrap() == image,
+            read_in_chunks(&view, chunk_size).unwrap() == snapshot,
             "{chunk_size}"
         );
     }
 }
 
 #[test]
-fn images_of_etcd_files_have_all_their_rows() {
+fn db_snapshots_of_etcd_files_contain_all_their_rows() {
     for file in [ETCD_3_4_DB, ETCD_3_6_SNAPSHOT, BULK_REWRITTEN_DB] {
-        let image = read_in_chunks(&open(file).unwrap(), 5000).unwrap();
-        assert_eq!(read_all(&image).unwrap(), read_all(file).unwrap());
+        let snapshot = read_in_chunks(&open(file).unwrap(), 5000).unwrap();
+        assert_eq!(read_all(&snapshot).unwrap(), read_all(file).unwrap());
     }
 }

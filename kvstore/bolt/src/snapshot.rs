@@ -1,5 +1,5 @@
-//! Database images. An image presents the database as of one commit as a standalone file. Images are used for backups
-//! and for snapshots sent to other members.
+//! Database snapshots. A snapshot presents the database as of one commit as a standalone file. Snapshots are used for
+//! backups and are sent to other members.
 //!
 //! The branch pages are read first, to find where each page in use starts. The leaves are then read only once, in file
 //! order.
@@ -19,12 +19,12 @@ use super::{
     tree::Root,
 };
 
-/// Maximum number of pages cached between reads. Each concurrent reader of the image needs one.
+/// Maximum number of pages cached between reads. Each concurrent reader of the snapshot needs one.
 const MAX_PARTLY_READ_PAGES: usize = 4;
 
-/// State shared by all reads of one image.
+/// State shared by all reads of one snapshot.
 #[derive(Default)]
-pub(super) struct Image {
+pub(super) struct SnapshotReader {
     /// The start of every page, in ascending order. The list is at most 1/512 of the file size.
     starts: OnceLock<Vec<PageStart>>,
     /// Pages that extend past the end of a read. Without this cache, a long leaf would be validated again for every
@@ -32,26 +32,26 @@ pub(super) struct Image {
     partly_read: Mutex<VecDeque<Page>>,
 }
 
-/// The page number of a leaf or branch, followed by a 16-bit hash of its first key. If the disk loses a write, an older
+/// The page ID of a leaf or branch, followed by a 16-bit hash of its first key. If the disk loses a write, an older
 /// page with a valid checksum remains, and only the first key reveals that it is stale.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct PageStart(u64);
 
 impl PageStart {
-    fn new(number: u64, first_key: &[u8]) -> PageStart {
-        PageStart(number << 16 | u64::from(crc32c::crc32c(first_key) as u16))
+    fn new(page_id: u64, first_key: &[u8]) -> PageStart {
+        PageStart(page_id << 16 | u64::from(crc32c::crc32c(first_key) as u16))
     }
 
     fn from_page(page: &Page) -> PageStart {
-        PageStart::new(page.number, if page.len() > 0 { page.key(0) } else { &[] })
+        PageStart::new(page.id, if page.len() > 0 { page.key(0) } else { &[] })
     }
 
-    fn number(self) -> u64 {
+    fn page_id(self) -> u64 {
         self.0 >> 16
     }
 }
 
-impl Image {
+impl SnapshotReader {
     /// Fills `buffer` from offset `read_offset`, which must be past the meta pages.
     pub(crate) fn read(
         &self,
@@ -69,7 +69,7 @@ impl Image {
         };
         let page_size = file.page_size as u64;
         let end = read_offset + buffer.len() as u64;
-        let offset = |start: &PageStart| start.number() * page_size;
+        let offset = |start: &PageStart| start.page_id() * page_size;
         let first = starts.partition_point(|start| offset(start) < read_offset);
         // The bytes before the first page that starts in this buffer are either free space or the tail of an earlier
         // page. In the latter case, that page is loaded in full below.
@@ -87,7 +87,7 @@ impl Image {
         let starts = starts[first.saturating_sub(1)..].iter();
         let mut validated_len = 0;
         for start in starts.take_while(|start| offset(start) < end) {
-            let number = start.number();
+            let page_id = start.page_id();
             let page_offset = offset(start);
             let buffered = page_offset
                 .checked_sub(read_offset)
@@ -97,7 +97,7 @@ impl Image {
                 Some(bytes) => header = *bytes,
                 None => read_or_zeros(file, page_offset, &mut header)?,
             }
-            let header = Header::parse(number, &header, file.page_size, state.high_water)?;
+            let header = Header::parse(page_id, &header, file.page_size, state.high_water)?;
             let len = header.pages * page_size;
             if page_offset + len <= read_offset {
                 continue;
@@ -106,23 +106,23 @@ impl Image {
             let is_in_place = page_bytes.is_some();
             let page = match page_bytes {
                 Some(page_bytes) => {
-                    Page::parse(number, header, Bytes::copy_from_slice(page_bytes))?
+                    Page::parse(page_id, header, Bytes::copy_from_slice(page_bytes))?
                 }
-                None => self.load(file, state, number, page_offset + len > end)?,
+                None => self.load(file, state, page_id, page_offset + len > end)?,
             };
             if PageStart::from_page(&page) != *start {
                 let reason = "the page's first key does not match its parent page";
-                return Err(corrupt_page(number, reason));
+                return Err(corrupt_page(page_id, reason));
             }
             let position = page_offset.saturating_sub(read_offset) as usize;
             let free = buffer.get_mut(validated_len..position);
-            free.ok_or(corrupt_page(number, "the page is referenced twice"))?
+            free.ok_or(corrupt_page(page_id, "the page is referenced twice"))?
                 .fill(0);
             let bytes = page
                 .as_ref()
                 .get(read_offset.saturating_sub(page_offset) as usize..);
             let bytes = bytes.ok_or(corrupt_page(
-                number,
+                page_id,
                 "the page changed on disk unexpectedly",
             ))?;
             validated_len = buffer.len().min(position + bytes.len());
@@ -140,15 +140,15 @@ impl Image {
         &self,
         file: &PageFile,
         state: &State,
-        number: u64,
+        page_id: u64,
         is_needed_again: bool,
     ) -> Result<Page, BoltError> {
         let cached = {
             let mut partly_read = self.partly_read.lock();
-            let index = partly_read.iter().position(|page| page.number == number);
+            let index = partly_read.iter().position(|page| page.id == page_id);
             index.and_then(|index| partly_read.remove(index))
         };
-        let page = cached.map_or_else(|| file.load(number, state.high_water), Ok)?;
+        let page = cached.map_or_else(|| file.load(page_id, state.high_water), Ok)?;
         if is_needed_again {
             let mut partly_read = self.partly_read.lock();
             partly_read.push_front(page.clone());
@@ -170,7 +170,7 @@ fn find_page_starts(file: &PageFile, state: &State) -> Result<Vec<PageStart>, Bo
         starts.push(PageStart::from_page(&page));
         let mut level = starts.len() - 1..starts.len();
         for depth in 0.. {
-            let load = |start: PageStart| file.page(start.number(), state.high_water);
+            let load = |start: PageStart| file.page(start.page_id(), state.high_water);
             if load(starts[level.start])?.is_leaf {
                 break;
             }
@@ -179,7 +179,7 @@ fn find_page_starts(file: &PageFile, state: &State) -> Result<Vec<PageStart>, Bo
                 let exceeds_limits = depth == DEPTH_MAX || starts.len() as u64 > state.high_water;
                 if branch.is_leaf || branch.len() == 0 || exceeds_limits {
                     return Err(corrupt_page(
-                        branch.number,
+                        branch.id,
                         "the page is at the wrong depth in the B+tree",
                     ));
                 }
@@ -199,8 +199,8 @@ fn find_page_starts(file: &PageFile, state: &State) -> Result<Vec<PageStart>, Bo
     Ok(starts)
 }
 
-/// Reads from the file, returning zeros past its end. The file may have been truncated since the image was opened, but
-/// truncation only removes free pages.
+/// Reads from the file, returning zeros past its end. The file may have been truncated since the snapshot was opened,
+/// but truncation only removes free pages.
 fn read_or_zeros(file: &PageFile, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
     loop {
         let len = file.disk.size()?.saturating_sub(offset);

@@ -1,11 +1,11 @@
-//! A measured figure. Its kind determines how it is checked.
+//! A benchmark measurement. Its kind determines how it is checked.
 
-/// The name of the peak memory figure, which most cases report. It is the maximum over all members and rounds.
+/// The name of the peak memory measurement, which most cases report. It is the maximum over all members and rounds.
 pub const PEAK_MEMORY: &str = "peak memory (MB)";
 
-/// One figure of a round.
+/// One measurement of a round.
 #[derive(Clone, Copy)]
-pub struct Figure {
+pub struct Measurement {
     /// The display name, including the unit.
     pub name: &'static str,
     pub value: f64,
@@ -28,9 +28,9 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Creates a figure of this kind.
-    pub fn figure(self, name: &'static str, value: f64) -> Figure {
-        Figure {
+    /// Creates a measurement of this kind.
+    pub fn measurement(self, name: &'static str, value: f64) -> Measurement {
+        Measurement {
             name,
             value,
             kind: self,
