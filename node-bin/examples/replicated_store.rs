@@ -90,9 +90,11 @@ async fn start(id: MemberId, dir: PathBuf, members: Vec<String>) -> AppResult<(K
     })?;
     let mut initial_members = Vec::new();
     for (number, address) in (1..).zip(members) {
-        let mut member = membership::Member::default();
-        member.id = MemberId(number);
-        member.peer_urls = vec![format!("http://{address}")];
+        let member = membership::Member {
+            id: MemberId(number),
+            peer_urls: vec![format!("http://{address}")],
+            ..Default::default()
+        };
         match member.id == id {
             true => _ = transport.peers().listen(address).await?,
             false => transport.peers().add_peer(member.id, &member.peer_urls)?,

@@ -278,7 +278,7 @@ pub fn move_subcommands_first(mut args: Vec<String>) -> Vec<String> {
         if let Some(subcommand) = command.find_subcommand(arg) {
             args[subcommand_count..=index].rotate_right(1);
             command = subcommand;
-            subcommand_count = subcommand_count + 1;
+            subcommand_count += 1;
         } else if arg == "--" || !arg.starts_with('-') {
             break;
         } else if subcommand_count > 0 && takes_value(command, arg) {

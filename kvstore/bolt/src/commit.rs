@@ -217,7 +217,7 @@ impl Writer {
                 let zeros = &zeros[..len as usize * page_size];
                 let result = file.disk.write(run.start * page_size as u64, zeros);
                 result.map_err(|error| self.handle_write_error(error))?;
-                remaining = remaining - len;
+                remaining -= len;
                 has_written = true;
             }
             pages.start = end;

@@ -130,7 +130,7 @@ impl Defragmentation {
             && !has_old_readers
             && (free > slack || has_grown)
         {
-            rounds.slide = rounds.slide + 1;
+            rounds.slide += 1;
             rounds.move_down = 0;
             // If the start of the file is already dense, leave it in place.
             let start = database.writer.lock().freelist.after_free_pages(slack / 4);

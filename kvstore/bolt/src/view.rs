@@ -141,7 +141,7 @@ impl FileView {
                     height = depth;
                 } else {
                     page_id = page.child(page.child_index(key));
-                    depth = depth + 1;
+                    depth += 1;
                 }
             }
             if page_id < high_water {

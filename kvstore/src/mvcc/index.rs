@@ -157,7 +157,7 @@ impl Index {
             let from = resume_key.as_deref().map_or(first, Bound::Included);
             let step = self.read_lock_at(end.main - 1)?.tree.count((from, to), end);
             advance(step.work)?;
-            keys = keys + step.keys;
+            keys += step.keys;
             resume_key = step.resume_key;
             if resume_key.is_none() {
                 return Ok(keys);

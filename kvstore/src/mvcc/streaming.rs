@@ -79,7 +79,7 @@ impl StreamedResponse {
             for read in &deferred.reads {
                 let estimate = sorted::estimate_memory(view, read)?;
                 peak_sort_bytes = estimate.sorting.max(peak_sort_bytes);
-                result_bytes = result_bytes + estimate.result;
+                result_bytes += estimate.result;
             }
             Ok(peak_sort_bytes + result_bytes)
         })

@@ -256,8 +256,8 @@ impl<'k> ReadView<'k> {
         let mut total_bytes = 0;
         self.index()
             .scan_heads(interval, Revision::after(at_rev), |_, head| {
-                keys = keys + 1;
-                total_bytes = total_bytes + head.shape.bytes as usize;
+                keys += 1;
+                total_bytes += head.shape.bytes as usize;
                 match keys < limit && total_bytes < bytes {
                     true => ControlFlow::Continue(()),
                     false => ControlFlow::Break(()),

@@ -302,7 +302,7 @@ impl Chunk {
             let event = hit.event as usize;
             let (_, last, count) = spans.entry(hit.interval).or_insert((event, event, 0));
             *last = event;
-            *count = *count + 1;
+            *count += 1;
         }
         let copied_counts = spans.into_values().filter_map(|(first, last, count)| {
             let is_shared = first + count == last + 1 && count > self.events.len() / 2;

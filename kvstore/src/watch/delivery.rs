@@ -138,8 +138,8 @@ fn split_into_batches(
                 break;
             }
             last = index;
-            count = count + 1;
-            weight = weight + events[index].weight();
+            count += 1;
+            weight += events[index].weight();
         }
         let others = event_indexes.by_ref().take(count - 1);
         let batch = if first + count == last + 1

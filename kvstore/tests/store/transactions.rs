@@ -80,7 +80,7 @@ fn transactions_deeper_than_the_protobuf_limit_are_applied() {
         let mut levels = 1;
         while let Some(response_op::Response::ResponseTxn(inner)) = &level.responses[0].response {
             level = inner;
-            levels = levels + 1;
+            levels += 1;
         }
         assert_eq!(levels, depth);
         assert!(matches!(

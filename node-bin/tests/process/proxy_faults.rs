@@ -127,7 +127,7 @@ async fn a_slow_watcher_keeps_receiving_events_after_its_token_is_invalidated() 
 async fn a_stale_token_is_rejected_immediately_in_either_header() {
     let key = concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/auth/tests/fixtures/jwt/rsa.pem"
+        "/member/auth/tests/fixtures/jwt/rsa.pem"
     );
     let token_flag = format!("--auth-token=jwt,sign-method=RS256,priv-key={key}");
     let member = MemberProcess::start_in_temp_dir(&["--bcrypt-cost=4", &token_flag]);

@@ -116,7 +116,7 @@ fn etcdctl_authenticates_with_jwt_tokens() {
     let etcdctl = Etcdctl::find();
     let key = concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/auth/tests/fixtures/jwt/rsa.pem"
+        "/member/auth/tests/fixtures/jwt/rsa.pem"
     );
     let token_flag = format!("--auth-token=jwt,sign-method=RS256,priv-key={key}");
     let member = MemberProcess::start_in_temp_dir(&[CHEAP_HASHES, &token_flag]);

@@ -203,7 +203,7 @@ impl Tokens {
         {
             self.sequence_numbers.remove(&oldest.key());
             self.output_bytes -= output_len(oldest.output.as_ref());
-            self.first_sequence = self.first_sequence + 1;
+            self.first_sequence += 1;
             self.horizon = oldest.index;
             self.first_output_sequence = self.first_output_sequence.max(self.first_sequence);
         }

@@ -11,9 +11,9 @@
 //!
 //! * A follower's unacknowledged entries exceed the window by at most one append.
 //! * An entry is resent only after a rejection, or in another term. The entries of a probe count as lost if the
-//! response to the following empty probe arrives first; etcd members send only the last of several responses.
+//!   response to the following empty probe arrives first; etcd members send only the last of several responses.
 //! * A follower that is missing entries and responds to heartbeats gets an append in each tick, so a loss results in a
-//! rejection.
+//!   rejection.
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -189,7 +189,7 @@ fn find_runs(bytes: &Bytes) -> (Vec<Run>, usize) {
     let mut follows_mark = false;
     while offset < end {
         let Some((kind, crc, data, next)) = frame_at(bytes, offset) else {
-            offset = offset + LENGTH_BYTES;
+            offset += LENGTH_BYTES;
             previous_crc = None;
             continue;
         };

@@ -97,9 +97,11 @@ impl Keyspace {
     pub fn delete(&mut self, start: &[u8], end: &[u8]) -> Vec<KeyValue> {
         let deleted = self.current_range(start, end);
         for previous in &deleted {
-            let mut kv = KeyValue::default();
-            kv.key = previous.key.clone();
-            kv.mod_revision = self.revision + 1;
+            let kv = KeyValue {
+                key: previous.key.clone(),
+                mod_revision: self.revision + 1,
+                ..KeyValue::default()
+            };
             self.record_change(EventType::Delete, kv, Some(previous.clone()));
         }
         deleted

@@ -65,8 +65,8 @@ impl Search {
                     first_failure.get_or_insert((plan, failure));
                 }
             }
-            runs = runs + 1;
-            simulated_time = simulated_time + summary.time;
+            runs += 1;
+            simulated_time += summary.time;
             for (name, count) in counts {
                 *totals.entry(name).or_default() += count;
             }

@@ -87,7 +87,7 @@ impl PackPlan {
                     self.reclaimable_pages += pages - packed_pages;
                 }
                 next = branch.key_at(first + leaves);
-                pages_read = pages_read + pages;
+                pages_read += pages;
             }
             self.bucket += usize::from(next.is_none());
             self.next_key = next.unwrap_or_default();
@@ -164,8 +164,8 @@ fn measure(
     while index < branch.len() && pages < BATCH_PAGES {
         let indexes = index..branch.len();
         for leaf in file.load_children(branch, indexes, READ_AHEAD_PAGES, state.high_water)? {
-            index = index + 1;
-            pages = pages + leaf.pages(page_size);
+            index += 1;
+            pages += leaf.pages(page_size);
             let full_nodes = leaf
                 .elements()
                 .filter_map(|row| packer.push(row, |_, _| true));

@@ -70,7 +70,7 @@ pub(super) fn relocate(
             OnBlocked::Evacuate(_) | OnBlocked::Stop => break,
         };
         pages.start = page_id + length;
-        pages_read = pages_read + length;
+        pages_read += length;
         if should_move && is_bucket_list_page {
             moves_bucket_list = true;
         } else if should_move {

@@ -24,12 +24,12 @@ fn bbolt_leaf_bytes(lengths: impl Iterator<Item = usize>) -> u64 {
     let mut bytes = PAGE_HEADER_SIZE;
     for row_bytes in lengths.map(|length| ELEMENT_SIZE + KEY_BYTES + length) {
         if rows >= 2 && bytes + row_bytes > PAGE_SIZE * 9 / 10 {
-            pages = pages + bytes.div_ceil(PAGE_SIZE);
+            pages += bytes.div_ceil(PAGE_SIZE);
             rows = 0;
             bytes = PAGE_HEADER_SIZE;
         }
-        rows = rows + 1;
-        bytes = bytes + row_bytes;
+        rows += 1;
+        bytes += row_bytes;
     }
     ((pages + bytes.div_ceil(PAGE_SIZE)) * PAGE_SIZE) as u64
 }

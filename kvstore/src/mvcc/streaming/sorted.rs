@@ -82,8 +82,8 @@ pub(super) fn estimate_memory(view: &ReadView<'_>, read: &Read) -> Result<SortMe
     let mut outcome = Ok(());
     view.index().scan_heads(interval, read.end, |key, head| {
         let len = key.parts().iter().map(|part| part.len()).sum();
-        keys = keys + 1;
-        key_bytes = key_bytes + len;
+        keys += 1;
+        key_bytes += len;
         max_key_len = max_key_len.max(len);
         row_bytes += head.shape.bytes as usize;
         if keys.is_multiple_of(BATCH_RECORDS) {

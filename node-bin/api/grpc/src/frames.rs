@@ -62,8 +62,8 @@ pub fn measure(mut frames: &[u8]) -> (u64, usize) {
     while let Some((mut prefix, rest)) = frames.split_at_checked(PREFIX_BYTES) {
         prefix.advance(1);
         let length = prefix.get_u32() as usize;
-        count = count + 1;
-        bytes = bytes + length;
+        count += 1;
+        bytes += length;
         frames = rest.get(length..).unwrap_or_default();
     }
     (count, bytes)

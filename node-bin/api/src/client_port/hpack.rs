@@ -160,8 +160,8 @@ fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
     });
     for bit in bits {
         code = code << 1 | bit;
-        length = length + 1;
-        first_code = first_code << 1;
+        length += 1;
+        first_code <<= 1;
         let Some((_, characters)) = HUFFMAN_CODES.iter().find(|(bits, _)| *bits == length) else {
             if length > 15 {
                 return None;

@@ -239,7 +239,7 @@ async fn a_slow_client_delays_no_other_and_gets_all_events() {
             let revision = event.kv.unwrap().mod_revision;
             assert!(revision > last_revision);
             last_revision = revision;
-            received = received + 1;
+            received += 1;
         }
     }
     let sent = server.metric("etcd_debugging_mvcc_events_total");

@@ -137,7 +137,7 @@ impl Coverage {
     pub(super) fn record_segment(&mut self, last_index: u64, bytes: u64) {
         if let Some(progress) = &mut self.current {
             progress.last_index = last_index;
-            progress.bytes = progress.bytes + bytes;
+            progress.bytes += bytes;
         }
         self.advance();
     }

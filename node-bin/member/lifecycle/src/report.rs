@@ -191,7 +191,7 @@ impl Report {
 #[derive(Clone, Debug)]
 pub(super) enum Response {
     /// There was no usable response, for the given reason.
-    NoResponse(String),
+    Unreachable(String),
     /// A member that runs etcd, an earlier release, or without `--members-file`.
     Unsupported(ClusterId),
     Report(Report),
@@ -213,7 +213,7 @@ impl Response {
     }
 
     pub(super) fn is_missing(&self) -> bool {
-        matches!(self, Response::NoResponse(_))
+        matches!(self, Response::Unreachable(_))
     }
 
     /// Whether this is a member that may be serving clients.
@@ -269,7 +269,7 @@ impl PeerResponses {
         urls.retain(|url| !self.0.contains_key(url));
         let query_url = |url: String| async move {
             let response = fetch_report(peers, &url, requester, request_timeout).await;
-            (url, response.unwrap_or_else(Response::NoResponse))
+            (url, response.unwrap_or_else(Response::Unreachable))
         };
         let queries: Vec<_> = urls.into_iter().map(query_url).collect();
         self.0.extend(join_all(queries).await);
@@ -277,7 +277,7 @@ impl PeerResponses {
 
     /// Returns the best response from a member's URLs.
     pub(super) fn response_for(&self, urls: &[String]) -> &Response {
-        static NOT_QUERIED: Response = Response::NoResponse(String::new());
+        static NOT_QUERIED: Response = Response::Unreachable(String::new());
         let responses = urls.iter().filter_map(|url| self.0.get(url));
         let rank =
             |response: &&Response| (response.cluster().is_some(), response.state().is_some());

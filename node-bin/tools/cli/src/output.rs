@@ -58,7 +58,7 @@ pub fn bytes(size: u64) -> String {
         if value < 1000.0 {
             break;
         }
-        value = value / 1000.0;
+        value /= 1000.0;
         unit = larger;
     }
     let rounded = (value * 10.0 + 0.5).floor() / 10.0;

@@ -240,7 +240,7 @@ impl Persistent for AutoCommit {
 
     fn apply(&mut self, amount: u64) -> io::Result<()> {
         let mut durable = self.0.lock().unwrap();
-        durable.sum = durable.sum + amount;
+        durable.sum += amount;
         durable.index = self.1;
         Ok(())
     }

@@ -395,7 +395,7 @@ fn objection(
 ) -> Option<String> {
     let name = &listed_member.name;
     let report = match peer_responses.response_for(&listed_member.urls) {
-        Response::NoResponse(error) => return Some(format!("{name} does not respond ({error})")),
+        Response::Unreachable(error) => return Some(format!("{name} does not respond ({error})")),
         Response::Unsupported(_) => return Some(format!("{name} runs without --members-file")),
         Response::Report(report) => report,
     };

@@ -270,7 +270,7 @@ impl View<'_> {
                     self.name(holder)
                 ),
             ),
-            (Response::NoResponse(error), ..) => (
+            (Response::Unreachable(error), ..) => (
                 "not_running",
                 format!("{name} does not respond at {urls}: {error}"),
             ),

@@ -6,8 +6,8 @@
 //! healthy member self-heals.
 //!
 //! - A member cannot tell from its files that they are an old copy, that the WAL was truncated, or that one of its two
-//! disks lost everything. These faults therefore occur only while no other fault is active, as without the flag. If the
-//! member exits, the operator wipes it.
+//!   disks lost everything. These faults therefore occur only while no other fault is active, as without the flag. If the
+//!   member exits, the operator wipes it.
 //! - A wiped first member that no peer reaches during startup is killed and restarted, because it would bootstrap a
 //!   cluster.
 //! - Auth is disabled, and no member's URL changes.

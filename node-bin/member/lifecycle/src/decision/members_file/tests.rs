@@ -46,7 +46,7 @@ fn peers(specs: &str) -> (MemberList, PeerResponses) {
             members.remove(0);
         }
         let state = match spec {
-            "silent" => return (peer_url(name), Response::NoResponse("refused".into())),
+            "silent" => return (peer_url(name), Response::Unreachable("refused".into())),
             "etcd" => return (peer_url(name), Response::Unsupported(ClusterId(8))),
             "waiting" => State::Waiting,
             "joining" => State::Joining(JoinRequest {

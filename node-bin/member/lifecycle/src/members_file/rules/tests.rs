@@ -28,7 +28,7 @@ fn decide(list: &MemberList, members: &str, states: &str) -> String {
     };
     let respond = |(name, kind): (char, char)| {
         let state = match kind {
-            '-' => return (url(name), Response::NoResponse("refused".into())),
+            '-' => return (url(name), Response::Unreachable("refused".into())),
             'e' => return (url(name), Response::Unsupported(ClusterId(7))),
             'f' => return (url(name), Response::Unsupported(ClusterId(8))),
             'j' | 'h' => State::Joining(JoinRequest {
