@@ -21,7 +21,7 @@ const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const REVISIONS_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
 /// Schedules automatic compactions. Call [`sample`](AutoCompactor::sample) after each
-/// [`next_sample_delay`](AutoCompactor::next_sample_delay).
+/// [`pause`](AutoCompactor::pause).
 #[derive(Debug)]
 pub struct AutoCompactor {
     mode: Mode,
