@@ -1,49 +1,27 @@
 //! The names of earlier releases, which keep compiling. The workspace uses only the new names.
 
-use crate::ApplyError;
-use crate::BlockReason;
-#[doc(hidden)]
-pub use crate::BlockReason as Obstacle;
-use crate::Cancellation;
-#[doc(hidden)]
-pub use crate::Cancellation as Pace;
-use crate::Deferred;
-use crate::FatalError;
-use crate::KeyInterval;
-use crate::PendingCommit;
-use crate::Reader;
-#[doc(hidden)]
-pub use crate::SideEffect as Duty;
-use crate::Store;
-use crate::StoreConfig;
-use crate::Stored;
-use crate::StreamedResponse;
-#[doc(hidden)]
-pub use crate::backend::ALL_ROWS as WHOLE;
-use crate::backend::BackendError;
-#[doc(hidden)]
-pub use crate::backend::CommitOutcome as Fit;
-use crate::backend::bolt::BoltBackend;
-use crate::membership::MembershipError;
-#[doc(hidden)]
-pub use crate::mvcc::StreamedResponse as Answer;
-#[doc(hidden)]
-pub use crate::salvage::Defect as Flaw;
-use crate::salvage::Inspection;
-#[doc(hidden)]
-pub use crate::salvage::Inspection as Survey;
-#[doc(hidden)]
-pub use crate::salvage::inspect as survey;
-#[doc(hidden)]
-pub use crate::salvage::modified_keys as keys_of;
-use crate::watch::WatchHub;
-use crate::{
-    bolt::disk::Disk,
-    pb::etcdserverpb::{RangeRequest, RangeResponse},
-    salvage::Rebuilt,
-};
 use std::time::Duration;
+
 use transport_core::{MemberId, raftpb::Entry};
+
+use crate::{
+    ApplyError, BlockReason, Cancellation, Deferred, FatalError, KeyInterval, PendingCommit,
+    Reader, Store, StoreConfig, Stored, StreamedResponse,
+    backend::{BackendError, bolt::BoltBackend},
+    bolt::disk::Disk,
+    membership::MembershipError,
+    pb::etcdserverpb::{RangeRequest, RangeResponse},
+    salvage::{Inspection, Rebuilt},
+    watch::WatchHub,
+};
+
+#[doc(hidden)]
+pub use crate::{
+    BlockReason as Obstacle, Cancellation as Pace, SideEffect as Duty,
+    backend::{ALL_ROWS as WHOLE, CommitOutcome as Fit},
+    mvcc::StreamedResponse as Answer,
+    salvage::{Defect as Flaw, Inspection as Survey, inspect as survey, modified_keys as keys_of},
+};
 
 impl BoltBackend {
     #[doc(hidden)]

@@ -1,21 +1,16 @@
 //! Shims that keep the API of earlier releases working. The node does not call them.
 
-use crate::Corruption;
-#[doc(hidden)]
-pub use crate::Corruption as Damage;
-use crate::DurableLog;
-use crate::DurableLogError;
-use crate::FatalError;
-use crate::Fault;
-#[doc(hidden)]
-pub use crate::Fault as Trouble;
-use crate::Health;
-use crate::Node;
-use crate::SnapshotError;
-use crate::StartError;
-use crate::{MemberId, Snapshot};
 use std::io;
+
 use tokio::runtime::Handle;
+
+use crate::{
+    Corruption, DurableLog, DurableLogError, FatalError, Fault, Health, MemberId, Node, Snapshot,
+    SnapshotError, StartError,
+};
+
+#[doc(hidden)]
+pub use crate::{Corruption as Damage, Fault as Trouble};
 
 /// Does nothing, because the node performs all writes on its own thread.
 #[deprecated(note = "it has no effect; remove the call, and the extra thread of the runtime")]

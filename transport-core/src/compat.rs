@@ -1,8 +1,10 @@
 //! Shims that keep the API of earlier releases working. The workspace does not call them.
 
-use crate::http1::body::BodyReader;
-use crate::metrics::Buckets;
-use crate::priority_queue::SharedBudget;
+use crate::{http1::body::BodyReader, metrics::Buckets, priority_queue::SharedBudget};
+
+#[doc(hidden)]
+pub use crate::{priority_queue as lane, priority_queue::PriorityQueue as Lane};
+
 /// Returns whether the installed handler may block a thread that reaches a failpoint.
 #[deprecated(note = "no thread of the server depends on this any more")]
 #[inline]
@@ -12,10 +14,6 @@ pub fn may_wait() -> bool {
     #[cfg(not(feature = "failpoints"))]
     false
 }
-#[doc(hidden)]
-pub use crate::priority_queue as lane;
-#[doc(hidden)]
-pub use crate::priority_queue::PriorityQueue as Lane;
 
 impl BodyReader {
     #[doc(hidden)]

@@ -1,18 +1,11 @@
 //! The names of earlier releases, which keep compiling. The workspace uses only the new names.
 
-use crate::Raft;
-use crate::StaleSeries;
+use std::{sync::Arc, time::Duration};
+
+use crate::{Raft, StaleSeries, Transport, client::Client, net::Connector};
+
 #[doc(hidden)]
-pub use crate::StaleSeries as EndedSeries;
-use crate::Transport;
-#[doc(hidden)]
-pub use crate::TryProcess as Tried;
-use crate::client::Client;
-use crate::net::Connector;
-use crate::net::memory::MemoryNetwork;
-use std::net::IpAddr;
-use std::sync::Arc;
-use std::time::Duration;
+pub use crate::{StaleSeries as EndedSeries, TryProcess as Tried};
 
 impl Client {
     #[doc(hidden)]
@@ -26,9 +19,10 @@ impl Client {
     }
 }
 
-impl MemoryNetwork {
+#[cfg(feature = "test-util")]
+impl crate::net::memory::MemoryNetwork {
     #[doc(hidden)]
-    pub fn seen_from(&self, local: IpAddr) -> MemoryNetwork {
+    pub fn seen_from(&self, local: std::net::IpAddr) -> Self {
         self.with_source_address(local)
     }
 }

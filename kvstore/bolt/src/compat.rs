@@ -1,28 +1,21 @@
 //! The names of earlier releases, which keep compiling. The workspace uses only the new names.
 
-use crate::BoltError;
-#[doc(hidden)]
-pub use crate::CommitOutcome as Fit;
-use crate::Database;
-use crate::Defragmentation;
-use crate::FileView;
-use crate::disk::DatabaseFile;
-use crate::disk::Disk;
-#[doc(hidden)]
-pub use crate::files::remove_if_exists as remove_if_there;
-#[doc(hidden)]
-pub use crate::files::retry_on_eintr as uninterrupted;
-#[doc(hidden)]
-pub use crate::files::with_suffix as beside;
-use crate::salvage::SalvageFile;
-#[doc(hidden)]
-pub use crate::salvage::SalvageFile as Remains;
-use crate::salvage::VisitOrphan;
-#[doc(hidden)]
-pub use crate::salvage::VisitOrphan as VisitStray;
-use crate::salvage::VisitRow;
-use crate::salvage::Walk;
 use std::path::Path;
+
+use crate::{
+    BoltError, Database, Defragmentation, FileView,
+    disk::{DatabaseFile, Disk},
+    salvage::{SalvageFile, VisitOrphan, VisitRow, Walk},
+};
+
+#[doc(hidden)]
+pub use crate::{
+    CommitOutcome as Fit,
+    files::{
+        remove_if_exists as remove_if_there, retry_on_eintr as uninterrupted, with_suffix as beside,
+    },
+    salvage::{SalvageFile as Remains, VisitOrphan as VisitStray},
+};
 
 impl Database {
     #[doc(hidden)]

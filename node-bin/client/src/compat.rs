@@ -1,23 +1,17 @@
 //! The names of earlier releases, which keep compiling. The workspace uses only the new names.
 
-use crate::Client;
-use crate::Contender;
-use crate::Lease;
-use crate::Result;
-#[doc(hidden)]
-pub use crate::Rpc as Call;
-use crate::Watch;
-#[doc(hidden)]
-pub use crate::concurrency as contest;
-#[doc(hidden)]
-pub use crate::concurrency::QueuePosition as Place;
-#[doc(hidden)]
-pub use crate::concurrency::observe_request as observation;
-#[doc(hidden)]
-pub use crate::concurrency::proclaim_request as proclamation;
-#[doc(hidden)]
-pub use crate::concurrency::resign_request as withdrawal;
 use std::time::Duration;
+
+use crate::{Client, Contender, Lease, Result, Watch};
+
+#[doc(hidden)]
+pub use crate::{
+    Rpc as Call, concurrency as contest,
+    concurrency::{
+        QueuePosition as Place, observe_request as observation, proclaim_request as proclamation,
+        resign_request as withdrawal,
+    },
+};
 
 impl Client {
     #[doc(hidden)]

@@ -1,19 +1,12 @@
 //! The names of earlier releases, which keep compiling. The workspace uses only the new names.
 
-use crate::Application;
+use crate::{Application, Corruption, Error, MemberId, Replica, ShutdownReason};
+
 #[doc(hidden)]
-pub use crate::Corruption as Damage;
-#[doc(hidden)]
-pub use crate::Fault as Trouble;
-#[doc(hidden)]
-pub use crate::MAX_RETAINED_TOKENS as TOKENS_KEPT;
-#[doc(hidden)]
-pub use crate::Rejection as Refusal;
-use crate::Replica;
-use crate::ShutdownReason;
-#[doc(hidden)]
-pub use crate::ShutdownReason as Ended;
-use crate::{Corruption, Error, MemberId};
+pub use crate::{
+    Corruption as Damage, Fault as Trouble, MAX_RETAINED_TOKENS as TOKENS_KEPT,
+    Rejection as Refusal, ShutdownReason as Ended,
+};
 
 impl<S: Application> Replica<S> {
     #[doc(hidden)]

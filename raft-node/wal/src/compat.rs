@@ -1,13 +1,12 @@
 //! The names of earlier releases, which keep compiling. The workspace uses only the new names.
 
+use crate::{Wal, WalError};
+
 #[doc(hidden)]
-pub use crate::RECOVERY_ADVICE as WAY_OUT;
-use crate::Wal;
-use crate::WalError;
-#[doc(hidden)]
-pub use crate::salvage::Defect as Flaw;
-#[doc(hidden)]
-pub use crate::salvage::SalvagedLog as LogRemains;
+pub use crate::{
+    RECOVERY_ADVICE as WAY_OUT,
+    salvage::{Defect as Flaw, SalvagedLog as LogRemains},
+};
 
 impl Wal {
     #[doc(hidden)]

@@ -1,28 +1,21 @@
 //! Shims that keep the API of earlier releases working.
 
-use crate::metrics::MethodMetrics;
-use crate::record::Record;
-use crate::record::SlowThresholds;
+use std::{net::SocketAddr, sync::Arc};
+
 use kvstore::{Request, Response, auth::Identity};
 use node_member_core::{backend::ServerBackend, error::MemberError};
-use std::net::SocketAddr;
-use std::sync::Arc;
 
-#[doc(hidden)]
-pub use crate::client_context as caller;
-#[doc(hidden)]
-pub use crate::client_context::ClientContext as Caller;
-#[doc(hidden)]
-pub use crate::metrics::RpcType as Flow;
-#[doc(hidden)]
-pub use crate::record::SlowThresholds as SlowAfter;
-#[doc(hidden)]
-pub use crate::rpc as call;
-#[doc(hidden)]
-pub use crate::services::Rpc as Call;
 use crate::{
     error::{Result, ServerError},
+    metrics::MethodMetrics,
+    record::{Record, SlowThresholds},
     services::Rpc,
+};
+
+#[doc(hidden)]
+pub use crate::{
+    client_context as caller, client_context::ClientContext as Caller, metrics::RpcType as Flow,
+    record::SlowThresholds as SlowAfter, rpc as call, services::Rpc as Call,
 };
 
 /// Recovers the type of a fault that a released function returned as text. The server's own faults never take this path,

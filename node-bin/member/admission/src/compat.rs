@@ -1,24 +1,16 @@
 //! Shims that keep the API of earlier releases working. The server does not call them.
 
-use crate::in_flight::Account;
-use crate::in_flight::Acquire;
-use crate::in_flight::Kind;
-use crate::in_flight::Permit;
-use crate::in_flight::ProposalPermit;
 use kvstore::{ApplyError, Reader};
 use node_member_error::Result;
 
-#[doc(hidden)]
-pub use crate::in_flight::Acquire as Taking;
-#[doc(hidden)]
-pub use crate::in_flight::CHUNK_BYTES as PIECE_BYTES;
-#[doc(hidden)]
-pub use crate::in_flight::Permit as Share;
-#[doc(hidden)]
-pub use crate::in_flight::ProposalPermit as ProposalTurn;
 use crate::{
-    in_flight::Stall,
+    in_flight::{Account, Acquire, Kind, Permit, ProposalPermit, Stall},
     offload::{DiskThreads, Offload},
+};
+
+#[doc(hidden)]
+pub use crate::in_flight::{
+    Acquire as Taking, CHUNK_BYTES as PIECE_BYTES, Permit as Share, ProposalPermit as ProposalTurn,
 };
 
 impl Offload {

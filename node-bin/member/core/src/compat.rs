@@ -3,7 +3,6 @@
 //! Each one wraps a `try_…` function and converts its `RequestError` to a `MemberError`, which carries some causes
 //! only as text.
 
-use crate::peers::received_databases::ReceivedDatabases;
 use bytes::Bytes;
 use http::{Response, StatusCode};
 use kvstore::{
@@ -11,33 +10,28 @@ use kvstore::{
 };
 use transport_core::MemberId;
 
-#[doc(hidden)]
-pub use crate::bootstrap::history::mismatch_error as unrelated;
-#[doc(hidden)]
-pub use crate::bootstrap::join::BOOTSTRAP_TIMEOUT as BOOTSTRAP_TIME;
-#[doc(hidden)]
-pub use crate::bootstrap::join::MEMBERS_TIMEOUT as MEMBERS_TIME;
-#[doc(hidden)]
-pub use crate::bootstrap::lost_data::has_bootstrapped_alone as has_founded_alone;
-#[doc(hidden)]
-pub use crate::bootstrap::publish::Encoding as Form;
-#[doc(hidden)]
-pub use crate::bootstrap::publish::encoding_for_cluster as form_by_cluster;
-#[doc(hidden)]
-pub use crate::lease::expiry::expire_leases as end_leases;
-#[doc(hidden)]
-pub use crate::peers::lease::RENEW_PATH as RENEWALS;
-#[doc(hidden)]
-pub use crate::peers::lease::TIME_TO_LIVE_PATH as TIMES_TO_LIVE;
 use crate::{
     backend::{ServerBackend, try_identify},
     error::Result,
     peers::{
         endpoints::try_parse_promotion_response,
         lease::{try_parse_renewal_response, try_parse_time_to_live_response},
+        received_databases::ReceivedDatabases,
     },
     prefix_limits::PrefixLimits,
     server::RunningMember,
+};
+
+#[doc(hidden)]
+pub use crate::{
+    bootstrap::{
+        history::mismatch_error as unrelated,
+        join::{BOOTSTRAP_TIMEOUT as BOOTSTRAP_TIME, MEMBERS_TIMEOUT as MEMBERS_TIME},
+        lost_data::has_bootstrapped_alone as has_founded_alone,
+        publish::{Encoding as Form, encoding_for_cluster as form_by_cluster},
+    },
+    lease::expiry::expire_leases as end_leases,
+    peers::lease::{RENEW_PATH as RENEWALS, TIME_TO_LIVE_PATH as TIMES_TO_LIVE},
 };
 
 /// Identifies the user from the token or, if there is none, from the certificate. The identity is empty while
