@@ -2,6 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+#[cfg(feature = "test-util")]
+use crate::net::memory::MemoryNetwork;
 use crate::{Raft, StaleSeries, Transport, client::Client, net::Connector};
 
 #[doc(hidden)]
@@ -20,9 +22,9 @@ impl Client {
 }
 
 #[cfg(feature = "test-util")]
-impl crate::net::memory::MemoryNetwork {
+impl MemoryNetwork {
     #[doc(hidden)]
-    pub fn seen_from(&self, local: std::net::IpAddr) -> Self {
+    pub fn seen_from(&self, local: std::net::IpAddr) -> MemoryNetwork {
         self.with_source_address(local)
     }
 }

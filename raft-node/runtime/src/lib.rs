@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 pub mod bootstrap_guard;
+mod compat;
 pub mod marker;
 mod raft_runtime;
 

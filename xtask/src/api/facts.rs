@@ -227,6 +227,10 @@ impl<'a> FactCollector<'a> {
             Value::Object(map) => map,
             other => return other.to_string(),
         };
+        // The name of an `impl Trait` parameter is its source text, which changes if a type in it is renamed.
+        if value["kind"]["type"]["is_synthetic"] == true {
+            return render(&value["kind"]);
+        }
         if let Some(id) = map.get("id") {
             let name = match self.crates.resolve(krate, id) {
                 // An alias without parameters is just another way to spell its type.

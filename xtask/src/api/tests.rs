@@ -11,6 +11,7 @@ const OLD_SOURCE: &str = "
         #[derive(Clone)]
         pub struct Line(u8);
         impl Line {
+            pub fn visit(&self, _: impl Fn(Point)) {}
             pub fn end(&self, side: Side) -> Point { loop {} }
             pub fn walk(&self) -> steps::Steps { loop {} }
         }
@@ -114,6 +115,11 @@ fn changed_types_are_detected() {
         "top::shape::Side::Right.0 struct_field u8",
     ];
     assert_eq!(facts_broken_by("types", &changes), expected);
+    let broken = facts_broken_by("types", &[("Fn(Point)", "Fn(Side)")]);
+    assert!(
+        matches!(&broken[..], [fact] if fact.starts_with("top::Line::visit ")),
+        "{broken:?}"
+    );
 }
 
 #[test]
@@ -135,6 +141,7 @@ fn additions_to_exhaustive_types_and_traits_are_breaking() {
         ("side: Side", "which: Side"),
         ("mod steps {", "pub type Byte = u8; pub mod steps {"),
         ("x: u8", "x: Byte"),
+        ("Fn(Point)", "Fn(self::Point)"),
     ];
     assert_eq!(facts_broken_by("additions", &compatible_changes), [""; 0]);
     let breaking_changes = [

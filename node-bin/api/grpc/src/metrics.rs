@@ -221,10 +221,10 @@ impl MethodMetrics {
         let handled = |code| {
             let code = code_name(code);
             let labels = [grpc_type, grpc_service, grpc_method, ("grpc_code", &code)];
-            RPCS_HANDLED.counter(recorder, &labels)
+            CALLS_HANDLED.counter(recorder, &labels)
         };
         let latency =
-            (detail == MetricsDetail::Extensive).then(|| RPC_SECONDS.histogram(recorder, &labels));
+            (detail == MetricsDetail::Extensive).then(|| CALL_SECONDS.histogram(recorder, &labels));
         MethodMetrics {
             path,
             flow: rpc_type,
@@ -311,7 +311,7 @@ mod tests {
             series("grpc_server_handled_total"),
             METHODS.len() * CODE_COUNT
         );
-        assert!(!scrape.families.contains_key(RPC_SECONDS.name));
+        assert!(!scrape.families.contains_key(CALL_SECONDS.name));
         assert!(grpc.method("/etcdserverpb.KV/Put").is_some() && grpc.method("/x.Y/Z").is_none());
     }
 

@@ -19,10 +19,10 @@ impl Offload {
     ///
     /// # Errors
     /// Returns any error from `acquire_permit` or [`read`](Self::read).
-    pub async fn read_in_turn<T: Send + 'static, Permit: Send>(
+    pub async fn read_in_turn<T: Send + 'static, Turn: Send>(
         &self,
         reader: &Reader,
-        acquire_permit: impl Future<Output = Result<Permit>> + Send + 'static,
+        acquire_permit: impl Future<Output = Result<Turn>> + Send + 'static,
         read: impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static,
     ) -> Result<T> {
         Ok(self

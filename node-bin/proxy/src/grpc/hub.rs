@@ -25,7 +25,7 @@ use node_client::{
     Client, Error, Watch,
     namespace::{Keys, Namespace},
 };
-use node_telemetry::metrics::declared::{COALESCED_EVENTS, JOINED_WATCHERS};
+use node_telemetry::metrics::declared::{JOINED_EVENTS, JOINED_WATCHERS};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::{
@@ -144,7 +144,7 @@ impl Hub {
             namespace,
             state: Mutex::default(),
             coalesced_watchers: JOINED_WATCHERS.gauge(recorder, &[]),
-            coalesced_events: COALESCED_EVENTS.counter(recorder, &[]),
+            coalesced_events: JOINED_EVENTS.counter(recorder, &[]),
         })
     }
 

@@ -34,7 +34,7 @@ pub fn of_prefix(recorder: &SharedRecorder, prefix: &str) -> (Gauge, Counter) {
     let labels = [("prefix", prefix)];
     (
         PREFIX_BYTES.gauge(recorder, &labels),
-        PREFIX_REJECTIONS.counter(recorder, &labels),
+        PREFIX_REFUSALS.counter(recorder, &labels),
     )
 }
 

@@ -61,7 +61,7 @@ mod member {
         PREFIX_LIMIT = Gauge Bytes "node_bin_prefix_limit_bytes" [prefix],
             "Quota configured for the prefix with --quota-prefix.",
             "Different values within a cluster mean that the members are configured differently.";
-        PREFIX_REJECTIONS = Counter Count "node_bin_prefix_refusals_total" [prefix],
+        PREFIX_REFUSALS = Counter Count "node_bin_prefix_refusals_total" [prefix],
             "Number of requests rejected because of --quota-prefix.",
             "An increase means that a client has used up the prefix quota.";
         PREFIX_LIVE_BYTES = Gauge Bytes "node_bin_prefix_live_bytes" [prefix],
@@ -116,7 +116,7 @@ mod rpc {
         CALLS_STARTED = Counter Count "grpc_server_started_total" [grpc_type, grpc_service, grpc_method],
             "Number of RPCs started.",
             "If it grows faster than the number of completed RPCs, requests are hanging or streams are being left open.";
-        RPCS_HANDLED = Counter Count "grpc_server_handled_total" [grpc_type, grpc_service, grpc_method, grpc_code],
+        CALLS_HANDLED = Counter Count "grpc_server_handled_total" [grpc_type, grpc_service, grpc_method, grpc_code],
             "Number of RPCs completed, by status code.",
             "`Unavailable` indicates a missing leader or a timeout; `ResourceExhausted` indicates a full quota or overload.";
         MESSAGES_RECEIVED = Counter Count "grpc_server_msg_received_total" [grpc_type, grpc_service, grpc_method],
@@ -125,7 +125,7 @@ mod rpc {
         MESSAGES_SENT = Counter Count "grpc_server_msg_sent_total" [grpc_type, grpc_service, grpc_method],
             "Number of gRPC messages sent.",
             "If it stops increasing for `Watch` while keys are changing, watchers are not receiving events.";
-        RPC_SECONDS = Histogram Seconds "grpc_server_handling_seconds" [grpc_type, grpc_service, grpc_method] in GRPC_BUCKETS,
+        CALL_SECONDS = Histogram Seconds "grpc_server_handling_seconds" [grpc_type, grpc_service, grpc_method] in GRPC_BUCKETS,
             "Latency of RPCs. Requires --metrics=extensive.",
             "Unary RPCs slower than 150 ms indicate a slow disk, large reads or overload.";
         REQUEST_SECONDS = Histogram Seconds "etcd_server_request_duration_seconds" [type, success] in Buckets::DEFAULT,
@@ -180,7 +180,7 @@ mod budget {
         IN_FLIGHT_WAITS = Histogram Seconds "node_bin_in_flight_wait_duration_seconds" [kind] in Buckets::DEFAULT,
             "Time that queued requests spent waiting for memory or an execution slot.",
             "Waits of a second or more indicate overload; the log identifies the largest consumer.";
-        IN_FLIGHT_REJECTED = Counter Count "node_bin_in_flight_refused_total" [kind],
+        IN_FLIGHT_REFUSED = Counter Count "node_bin_in_flight_refused_total" [kind],
             "Number of requests rejected by admission control.",
             "An increase indicates overload; the log identifies the largest consumer.";
         IN_FLIGHT_STALLS = Counter Count "node_bin_in_flight_stalls_total" [],
@@ -242,7 +242,7 @@ mod proxy {
         JOINED_WATCHERS = Gauge Count "etcd_grpc_proxy_watchers_coalescing_total" [],
             "Number of watchers that share an upstream watch with another watcher.",
             "If it is 0, the proxy is not reducing the watch load on the members.";
-        COALESCED_EVENTS = Counter Count "etcd_grpc_proxy_events_coalescing_total" [],
+        JOINED_EVENTS = Counter Count "etcd_grpc_proxy_events_coalescing_total" [],
             "Number of events that members did not have to send because watchers were coalesced.",
             "If it stops increasing, the proxy is not reducing the watch load on the members.";
         CACHE_HITS = Counter Count "etcd_grpc_proxy_cache_hits_total" [],

@@ -45,7 +45,7 @@ pub(super) fn register_kind(recorder: &SharedRecorder, kind: Kind) -> KindMetric
         limit: IN_FLIGHT_LIMIT.gauge(recorder, &labels),
         waiting: IN_FLIGHT_WAITING.gauge(recorder, &labels),
         waits: IN_FLIGHT_WAITS.histogram(recorder, &labels),
-        rejected: IN_FLIGHT_REJECTED.counter(recorder, &labels),
+        rejected: IN_FLIGHT_REFUSED.counter(recorder, &labels),
     }
 }
 
