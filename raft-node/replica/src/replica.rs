@@ -273,11 +273,11 @@ impl<S: Application> Replica<S> {
                         .await
                     {
                         Ok(Some(output)) => {
-                            self.supervisor
-                                .shared
-                                .latencies
-                                .proposal
-                                .record(started.elapsed());
+                            if let Some(histogram) =
+                                self.supervisor.shared.latencies.proposal.sample()
+                            {
+                                histogram.record(started.elapsed());
+                            }
                             return Ok(output);
                         }
                         Ok(None) => Error::new(ErrorKind::OutputLost, true),
