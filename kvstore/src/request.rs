@@ -119,7 +119,7 @@ mod tests {
     };
 
     #[test]
-    fn a_request_is_encoded_as_the_internal_request_with_the_same_fields() {
+    fn request_encoding_matches_internal_raft_request() {
         let header = RequestHeader {
             id: u64::MAX,
             username: "root".into(),

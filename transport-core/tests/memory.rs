@@ -1,5 +1,5 @@
-//! Decoding takes at most a small multiple of the input in memory. A real message needs at most one allocation to
-//! decode, and none to encode.
+//! Peak memory during decoding is at most a small multiple of the input size. A valid message needs at most one
+//! allocation to decode, and none to encode.
 //!
 //! This binary has only one test, because the allocator counts for the whole process.
 

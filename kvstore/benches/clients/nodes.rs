@@ -143,7 +143,7 @@ async fn measure(load: Load) -> BenchResult<Value> {
 }
 
 impl Kubelets {
-    /// Renews leases until no update is left. Returns the latencies. A value begins with the time of its update.
+    /// Renews leases until the schedule is exhausted, and returns the latencies. Each value starts with its send time.
     async fn renew(self: Arc<Self>, connection: Connection) -> BenchResult<Vec<Duration>> {
         let mut latencies = Vec::new();
         let mut value = vec![b'v'; self.load.value_bytes];

@@ -74,7 +74,7 @@ pub(super) fn open(
         pending.push((newest.txid, (newest.freelist, pages)));
     }
     if let Some(older) = older {
-        let mut older_pages = OlderPages {
+        let mut older_pages = PreviousCommitPages {
             file,
             high_water: newest.high_water,
             freelist,
@@ -291,14 +291,14 @@ fn check_leaf_rows(page: &Page, tree: &mut Tree<'_>) -> Result<(), BoltError> {
 }
 
 /// Finds the pages that the previous commit uses but the last commit does not.
-struct OlderPages<'f> {
+struct PreviousCommitPages<'f> {
     file: &'f PageFile,
     high_water: u64,
     freelist: Freelist,
     runs: Vec<(u64, u64)>,
 }
 
-impl OlderPages<'_> {
+impl PreviousCommitPages<'_> {
     fn collect_pages(&mut self, meta: &Meta) -> Result<(), BoltError> {
         let mut roots = Vec::new();
         self.collect_tree(meta.root, 0, &mut |page| {

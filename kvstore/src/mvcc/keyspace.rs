@@ -1,6 +1,6 @@
 //! The key-value state shared by the apply thread, readers, the flush thread and the compaction thread.
 //!
-//! Invariant: the `current` revision only advances once every row up to it is visible through [`ReadStates::load`]. The
+//! Invariant: the `current` revision only advances once every row up to it is visible through [`ReadStatePublisher::load`]. The
 //! `compacted` revision never exceeds `current`. The index only discards history after `compacted` has advanced.
 
 use std::sync::{
@@ -11,7 +11,8 @@ use std::sync::{
 use bytes::Bytes;
 
 use super::{
-    index::Index, pending::ReadStates, revision::Revision, stored_hashes::StoredHashes, tree::Tree,
+    index::Index, pending::ReadStatePublisher, revision::Revision, stored_hashes::StoredHashes,
+    tree::Tree,
 };
 use crate::{
     backend::{Sizes, View},
@@ -26,7 +27,7 @@ pub(crate) const NEVER_COMPACTED: i64 = -1;
 /// The key-value state that is shared between threads.
 pub(crate) struct Keyspace {
     pub index: Index,
-    pub read_states: ReadStates,
+    pub read_states: ReadStatePublisher,
     /// Recently used rows.
     pub cache: Cache<Revision, Bytes>,
     pub hashes: StoredHashes,
@@ -56,7 +57,7 @@ impl Keyspace {
     pub(crate) fn new(restored: Restored, view: Arc<dyn View>, cache_bytes: usize) -> Self {
         Keyspace {
             index: Index::new(restored.tree),
-            read_states: ReadStates::new(view, restored.current),
+            read_states: ReadStatePublisher::new(view, restored.current),
             cache: Cache::new(cache_bytes),
             hashes: StoredHashes::default(),
             sizes: Sizes::default(),

@@ -290,14 +290,14 @@ impl RowValue<'_> {
 }
 
 /// Publishes the current [`ReadState`].
-pub(crate) struct ReadStates {
+pub(crate) struct ReadStatePublisher {
     current: ArcSwap<ReadState>,
 }
 
-impl ReadStates {
+impl ReadStatePublisher {
     /// Starts with a view that holds every row up to `flushed`.
     pub(crate) fn new(view: Arc<dyn View>, flushed: i64) -> Self {
-        ReadStates {
+        ReadStatePublisher {
             current: ArcSwap::from_pointee(ReadState {
                 view,
                 flushed,
@@ -349,7 +349,7 @@ pub(crate) struct Appender {
 
 impl Appender {
     /// Appends a row. Rows must be appended in ascending revision order.
-    pub(crate) fn push(&mut self, read_states: &ReadStates, row: PendingRow) {
+    pub(crate) fn push(&mut self, read_states: &ReadStatePublisher, row: PendingRow) {
         let is_open = |chunk: &Arc<Chunk>| !chunk.sealed.load(Relaxed);
         let chunk = match self.chunk.take().filter(is_open) {
             Some(chunk) => chunk,
@@ -366,7 +366,11 @@ impl Appender {
     }
 
     /// Appends a run of tombstones as a chunk of its own.
-    pub(crate) fn push_tombstones(&mut self, read_states: &ReadStates, run: Arc<Tombstones>) {
+    pub(crate) fn push_tombstones(
+        &mut self,
+        read_states: &ReadStatePublisher,
+        run: Arc<Tombstones>,
+    ) {
         if let Some(chunk) = self.chunk.take() {
             chunk.sealed.store(true, Release);
         }
@@ -378,7 +382,7 @@ impl Appender {
         }));
     }
 
-    fn start_chunk(&mut self, read_states: &ReadStates, first: Revision) -> Arc<Chunk> {
+    fn start_chunk(&mut self, read_states: &ReadStatePublisher, first: Revision) -> Arc<Chunk> {
         let chunk = Arc::new(Chunk {
             first,
             rows: (0..CHUNK_ROWS).map(|_| OnceLock::new()).collect(),
@@ -424,7 +428,7 @@ mod tests {
 
     #[test]
     fn rows_are_released_once_the_published_view_contains_them() {
-        let read_states = ReadStates::new(view(), 1);
+        let read_states = ReadStatePublisher::new(view(), 1);
         let mut appender = Appender::default();
         let last = 2 + 3 * CHUNK_ROWS as i64 + 7;
         for main in 2..=last {
@@ -459,7 +463,7 @@ mod tests {
 
     #[test]
     fn each_large_row_fills_a_write_buffer_chunk_that_is_freed_on_flush() {
-        let read_states = ReadStates::new(view(), 1);
+        let read_states = ReadStatePublisher::new(view(), 1);
         let mut appender = Appender::default();
         for main in 2..6 {
             appender.push(&read_states, row(main, CHUNK_BYTES_MAX));

@@ -142,7 +142,7 @@ fn readers_see_only_complete_revisions_under_load() {
     test_store.store.close().unwrap();
 }
 
-/// The writes are applied between the steps of the count. They split blocks on both sides of its position.
+/// Writes are applied between the steps of the count, and split index blocks both before and after its cursor.
 #[test]
 fn a_count_neither_blocks_nor_sees_concurrent_writes() {
     const TOTAL: usize = 20_000;

@@ -172,7 +172,7 @@ fn conf_changes_are_validated_stored_and_survive_a_restart() {
     check(&Store::open_on(fast_flush_config(), backend).unwrap());
 }
 
-/// A snapshot for a new member contains the last commit, which must therefore include that member.
+/// A new member's snapshot is taken from the last backend commit, so that commit must already include the member.
 #[test]
 fn a_configuration_change_is_committed_immediately() {
     let slow_flush_config = StoreConfig {

@@ -289,7 +289,7 @@ fn invalid_sort_options_are_detected() {
 }
 
 #[test]
-fn keys_change_their_lease_and_are_deleted_with_it() {
+fn revoke_deletes_only_the_keys_currently_attached_to_the_lease() {
     let mut test_store = TestStore::new();
     test_store.grant(7);
     test_store.grant(8);

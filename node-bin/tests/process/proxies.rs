@@ -303,7 +303,7 @@ fn both_proxies_accept_quoted_lists() {
     gateway.wait_for_log("ready to proxy client requests");
     gateway.put("key", "value").unwrap();
 
-    // Only the first occurrence has a suite that is ignored, so its warning shows that repeated flags accumulate.
+    // Only the first flag names an unsupported suite, so a warning about it proves that repeated flags accumulate.
     let suites = [
         "--listen-cipher-suites=\"TLS_RSA_WITH_AES_128_CBC_SHA\"",
         "--listen-cipher-suites=\"TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256\"",

@@ -140,7 +140,7 @@ fn a_follower_with_a_full_disk_rejects_clients_and_recovers() {
     full_member.put("key", "value").unwrap();
 }
 
-/// The only member of a cluster on a small volume.
+/// Starts a single-member cluster on a small volume.
 fn start_single_on_volume(data_dir: &Path, megabytes: u32, flags: &[&str]) -> MemberProcess {
     let ports = Ports::free();
     let mut server = command("m", data_dir, ports);

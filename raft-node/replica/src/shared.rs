@@ -194,7 +194,7 @@ impl<S: Application> Shared<S> {
     }
 
     /// Returns whether this member shuts down if it finds that a member of an older cluster is still running.
-    pub(crate) fn yields_to_unknown_peers(&self) -> bool {
+    pub(crate) fn stops_if_older_cluster_found(&self) -> bool {
         let has_data = self.startup.has_data || self.has_applied_command.load(Relaxed);
         self.startup.probation.is_active(has_data) || self.other_leader.get().is_some()
     }

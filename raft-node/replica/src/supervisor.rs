@@ -138,7 +138,7 @@ impl<S: Application> Supervisor<S> {
                 StartError::Removed => return self.handle_removal().await,
                 other => return ShutdownReason::Failed(other.to_string()),
             },
-            unknown_peer = bootstrap_guard::watch(OLDER_CLUSTER_CHECK_INTERVAL, || self.shared.is_sole_member(), || self.shared.yields_to_unknown_peers(), || self.peer_from_older_cluster()) => {
+            unknown_peer = bootstrap_guard::watch(OLDER_CLUSTER_CHECK_INTERVAL, || self.shared.is_sole_member(), || self.shared.stops_if_older_cluster_found(), || self.peer_from_older_cluster()) => {
                 format!("this member has lost data: it bootstrapped a new cluster, but member {} of its previous \
                     cluster is still running", unknown_peer.0)
             }
@@ -323,7 +323,7 @@ impl<S: Application> Supervisor<S> {
             }
             if self.shared.startup.has_bootstrapped_alone {
                 bootstrap_guard::listen(
-                    || self.shared.yields_to_unknown_peers(),
+                    || self.shared.stops_if_older_cluster_found(),
                     || self.peer_from_older_cluster(),
                 )
                 .await;

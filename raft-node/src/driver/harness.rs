@@ -12,7 +12,7 @@ use crate::{
     messages::{ApplyTask, FileTask, Job, Requester, WalTask},
 };
 
-/// Member 1 of a cluster whose configuration is applied, and the effects of its driver.
+/// Runs the driver of member 1, with the initial configuration already applied, and records its output.
 pub(super) struct Harness {
     pub driver: Driver,
     pub now: Duration,

@@ -79,7 +79,7 @@ impl Driver {
         let cx = &mut self.cx;
         let mut lifted_fence = None;
         match kind {
-            // Only a forgotten machine from an earlier cluster asks for this vote. If it won, it would replace the log.
+            // Only a stale member of an earlier cluster requests this vote. If it won, it would replace the log.
             MessageType::RequestPreVote | MessageType::RequestVote
                 if self.election.needs_no_votes(cx) =>
             {

@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn corruption_never_marks_a_member_as_behind() {
+    fn a_corruption_fault_takes_precedence_over_apply_lag() {
         let slow_inputs = |tick| HealthInputs {
             reported_fault: Some(Fault::Damaged),
             committed: tick * 10,

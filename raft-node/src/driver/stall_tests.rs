@@ -116,7 +116,7 @@ fn a_member_with_a_stalled_disk_lets_others_lead() {
 }
 
 #[test]
-fn a_deferred_timeout_now_expires_with_its_transfer() {
+fn a_deferred_msg_timeout_now_is_dropped_when_the_transfer_times_out() {
     let with_timeout_now = || {
         let mut harness = Harness::new(3);
         harness.receive(append(2, 1, 1, 2));
@@ -330,7 +330,7 @@ fn a_member_that_is_behind_does_not_take_over() {
 }
 
 #[test]
-fn responses_that_wait_for_a_hanging_disk_are_bounded() {
+fn responses_queued_behind_a_stalled_disk_are_bounded() {
     let mut harness = Harness::with_config(3, |config| config.wal_backlog_bytes_max = 10_000);
     harness.receive(append(2, 1, 1, 1));
     (0..1000).for_each(|_| harness.receive(append(2, 2, 2, 0)));

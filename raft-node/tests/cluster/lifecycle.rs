@@ -55,7 +55,7 @@ async fn power_loss_loses_no_acknowledged_proposal() {
             stop_at: Some(stop_at),
             ..Plan::default()
         });
-        // Propose through all members until one of them has lost its disk.
+        // Propose through all members until the injected disk failure occurs.
         while !disk.is_stopped() {
             for proposer in 1..=3 {
                 let request = cluster.next_request_id();

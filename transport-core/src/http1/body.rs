@@ -42,7 +42,7 @@ impl AsRef<[u8]> for ChunkHead {
 }
 
 /// Capacity, in buffers, that the output queue of an idle connection retains.
-const IDLE_BUFFERS: usize = 16;
+const IDLE_QUEUE_CAPACITY: usize = 16;
 
 /// A connection's pending output: either unframed bytes or one chunk with its framing. The data is not copied.
 #[derive(Debug, Default)]
@@ -68,8 +68,8 @@ impl ChunkBuffer {
         debug_assert_eq!(self.buffers.iter().map(Bytes::len).sum::<usize>(), length);
         self.end = CHUNK_END;
         // Release the capacity left over from a large batch.
-        if self.buffers.len() == 1 && self.buffers.capacity() > IDLE_BUFFERS {
-            self.buffers.shrink_to(IDLE_BUFFERS);
+        if self.buffers.len() == 1 && self.buffers.capacity() > IDLE_QUEUE_CAPACITY {
+            self.buffers.shrink_to(IDLE_QUEUE_CAPACITY);
         }
     }
 

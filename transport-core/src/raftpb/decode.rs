@@ -27,7 +27,7 @@ const ENTRIES_ALWAYS_ALLOWED: usize = 64;
 /// Minimum number of encoded bytes that a message must have for each entry beyond the first [`ENTRIES_ALWAYS_ALLOWED`]. A real
 /// entry has a term and an index, so it takes at least six bytes. Without this limit, a message could consist of empty
 /// entries, which take two bytes on the wire but 56 bytes in memory.
-const ENTRY_BYTES_MEAN_MIN: usize = 4;
+const MIN_ENCODED_BYTES_PER_ENTRY: usize = 4;
 
 /// Protobuf key of a message's `entries` field.
 const ENTRIES_KEY: u64 = 0x3a;
@@ -195,7 +195,8 @@ fn allocate_entries(
     message_bytes: usize,
 ) -> Result<Vec<Entry>, DecodeError> {
     let count = count_entries(lookahead)?;
-    if count > ENTRIES_MAX.min(ENTRIES_ALWAYS_ALLOWED + message_bytes / ENTRY_BYTES_MEAN_MIN) {
+    if count > ENTRIES_MAX.min(ENTRIES_ALWAYS_ALLOWED + message_bytes / MIN_ENCODED_BYTES_PER_ENTRY)
+    {
         let bytes = message_bytes;
         return Err(DecodeError::TooManyEntries { count, bytes });
     }

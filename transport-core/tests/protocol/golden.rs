@@ -116,7 +116,7 @@ fn etcd_3_5_and_3_6_frames_decode_to_the_same_messages() {
 }
 
 #[test]
-fn encoding_omits_zero_fields_and_matches_bytes_that_old_etcd_versions_decode() {
+fn encoding_without_zero_fields_is_accepted_by_etcd_3_5_and_3_6() {
     for file in ["golden-35.txt", "golden-36.txt"] {
         let text = String::from_utf8(fixture(file)).unwrap();
         let sparse = text.lines().filter(|line| line.contains(" <nil> "));
@@ -142,7 +142,7 @@ fn encoding_omits_zero_fields_and_matches_bytes_that_old_etcd_versions_decode() 
     }
 }
 
-/// etcd has no test that compares bytes with those of real members.
+/// etcd has no equivalent golden-file test for its wire format.
 #[test]
 fn message_frames_match_etcd_main_byte_for_byte() {
     let text = String::from_utf8(fixture("golden-main-3.8.txt")).unwrap();

@@ -206,7 +206,7 @@ fn each_entry_is_encoded_once_for_four_followers() {
             assert!(follower.send(&mut cache, batch));
         }
     }
-    // A slow follower gets the same entries in other messages.
+    // A slow follower receives the same entries, batched differently.
     for batch in log[200..].chunks(5) {
         assert!(followers[3].send(&mut cache, batch));
     }

@@ -439,7 +439,7 @@ mod tests {
         assert!(first.evicted().now_or_never().is_none());
     }
 
-    /// A client that has accepted nothing since this time.
+    /// A client that has not read any data since the given instant.
     struct StalledClient(Instant);
 
     impl Delivery for StalledClient {

@@ -64,7 +64,7 @@ impl<R: Raft> Transport<R> {
             RAFT_PATH => Endpoint::Raft,
             SNAPSHOT_PATH => Endpoint::Snapshot,
             wrapped::PATH if self.0.env.takes_wrapped => match *request.method() {
-                http::Method::GET => return self.accepts_wrapped_response(),
+                http::Method::GET => return self.wrapping_supported_response(),
                 _ => Endpoint::Raft,
             },
             PROBING_PATH => return text_response(StatusCode::OK, prober::response_body()),
@@ -82,7 +82,7 @@ impl<R: Raft> Transport<R> {
         result.unwrap_or_else(|verdict| self.reject(&verdict, endpoint, remote))
     }
 
-    fn accepts_wrapped_response(&self) -> Response<PeerBody> {
+    fn wrapping_supported_response(&self) -> Response<PeerBody> {
         let mut response = self.delivered_response();
         response.headers_mut().extend([wrapped::SUPPORT_HEADER]);
         response

@@ -107,7 +107,7 @@ async fn every_entry_is_encoded_once_for_all_followers() {
 }
 
 #[tokio::test]
-async fn a_single_follower_has_its_own_encoder() {
+async fn entries_for_a_single_follower_are_encoded_once() {
     let leader = Member::start(1).await;
     let member = Member::start(2).await;
     leader.add_peer(&member);

@@ -8,7 +8,7 @@ use std::{
 #[path = "../../examples/message_pump.rs"]
 mod example;
 
-/// The arguments of the example, separated by spaces. Set in the two processes.
+/// Environment variable that passes the example's space-separated arguments to each of the two child processes.
 const PUMP_ARGS_ENV: &str = "MESSAGE_PUMP_END";
 
 #[tokio::main(flavor = "current_thread")]

@@ -237,7 +237,7 @@ async fn four_posts_run_concurrently_and_64_are_queued() {
     assert_eq!(a.next_report().await, Report::Unreachable(MemberId(2)));
     let failures = "etcd_network_peer_sent_failures_total{To=2}";
     assert_eq!(a.metric(failures), 1.0);
-    // A snapshot without a database that does not fit is also reported as failed.
+    // A snapshot message (without a database) that is dropped because the queue is full is also reported as failed.
     a.transport.send(vec![snapshot(1, 2, 7)]);
     assert_eq!(a.next_report().await, Report::Unreachable(MemberId(2)));
     a.expect_snapshot_report(2, SnapshotStatus::Failure).await;

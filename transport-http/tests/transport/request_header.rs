@@ -22,7 +22,7 @@ async fn member_with_key(id: u64, key: &'static str) -> Member {
 }
 
 #[tokio::test]
-async fn every_request_has_the_header_and_no_error_shows_its_value() {
+async fn a_custom_header_is_sent_with_every_request_and_never_appears_in_errors() {
     let dir = tempfile::tempdir().unwrap();
     let (listener, urls) = fake_peer().await;
     let mut config = TransportConfig::new(MemberId(2), CLUSTER);

@@ -81,7 +81,7 @@ async fn a_slow_snapshot_message_succeeds_while_it_makes_progress() {
         io.read_exact(chunk).await.unwrap();
     }
     assert!(decode_message(body.into()).unwrap() == large_snapshot());
-    // The receiver may need time for the snapshot, too.
+    // The receiver may also be slow to process the snapshot before it responds.
     sleep(Duration::from_secs(60)).await;
     io.write_all(NO_CONTENT).await.unwrap();
     a.expect_snapshot_report(2, SnapshotStatus::Finish).await;

@@ -91,7 +91,7 @@ pub async fn record_exports(cluster: &Arc<Cluster>) {
             }
         };
         covers_outage |= has_early_base && member < cluster.settings.members;
-        // A restore allocates a whole WAL segment, which takes as long as half a run.
+        // Only the first is restored, because preallocating a WAL segment takes half as long as a whole simulation run.
         if position == 0 {
             let file = disks[Volume::Data as usize].content(&exports[0].path);
             exports[0].keys = read_restored(&file.unwrap_or_default(), read_all()).await;

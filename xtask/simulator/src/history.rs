@@ -172,7 +172,7 @@ pub struct Watch {
 pub struct LockHold {
     pub name: Bytes,
     pub lease: i64,
-    /// From the response until the client released it.
+    /// The period during which the lock was held, from the lock response until the client released it.
     pub time: Range<Duration>,
 }
 

@@ -82,7 +82,7 @@ async fn burst(client: &mut Client, duration: Duration) {
     }
 }
 
-/// Checks that, after all faults, each member accepts a command and lists all numbers.
+/// Checks that, after all faults, each member serves an `Append` and a `List` request.
 pub async fn check_members_serve(cluster: &Arc<Cluster>, request_timeout: Duration) {
     let client = &mut Client::new(cluster.clone(), 0);
     client.timeout = request_timeout;

@@ -155,7 +155,7 @@ fn a_db_snapshot_is_unaffected_by_later_commits() {
     put(&database, (9000..9900).map(|key| (key, 1000)));
     view.read_image(5000, second).unwrap();
     assert_eq!(rows_after_reopen(&snapshot), expected);
-    // The snapshot can be opened and changed, although it ends with its last page.
+    // The snapshot can be opened and written to, although it has no preallocated space after its last page.
     let (_, copy) = open_simulated(snapshot);
     put(&copy, [(5000, 10)]);
     assert_eq!(rows(&copy.view()).len(), expected.len() + 1);

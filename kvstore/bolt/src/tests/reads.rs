@@ -311,7 +311,7 @@ fn a_lookup_skips_missing_keys_repeats_duplicates_and_stops_on_break() {
 }
 
 #[test]
-fn a_corrupt_value_in_a_long_leaf_is_never_returned() {
+fn a_corrupt_value_in_a_leaf_with_overflow_pages_is_never_returned() {
     let all_rows = [(1, SMALL_VALUE_BYTES), (2, 150_000)];
     for row in all_rows {
         let (disk, database) = CountingDisk::open(Vec::new());

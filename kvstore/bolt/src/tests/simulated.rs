@@ -41,7 +41,7 @@ struct State {
     operations: u64,
     scheduled_fault: Option<(u64, Fault)>,
     has_lost_power: bool,
-    /// Whether every other sync does nothing, which affects the first one of each commit.
+    /// Whether to skip every second sync, namely the first of each commit's two syncs.
     skips_syncs: bool,
     syncs: u64,
 }

@@ -145,8 +145,7 @@ fn interval() -> impl Strategy<Value = (Bytes, Bytes)> {
     ]
 }
 
-/// Generates values, many of which share a long prefix. Two of the large ones exceed what an entry reads without
-/// deferring.
+/// Generates values, many of which share a long prefix. Two 70 kB values are enough to make apply defer a range read.
 fn value() -> impl Strategy<Value = Bytes> {
     let prefix_len =
         prop_oneof![8 => Just(0), 8 => 0..20_usize, 8 => 125..130_usize, 1 => Just(70_000)];

@@ -127,7 +127,7 @@ async fn lock_errors_have_a_message_and_code_unknown() {
 }
 
 #[tokio::test]
-async fn a_lock_request_without_a_lease_is_granted_one() {
+async fn lock_without_a_lease_creates_a_lease() {
     let (server, client) = Server::with_client().await;
     let lock_response = client.lock("l", 0).await.unwrap();
     // The lease id that the member generated.

@@ -138,7 +138,7 @@ async fn unknown_methods_are_unimplemented() {
 #[tokio::test]
 async fn an_invalid_message_is_rejected() {
     let (server, client) = Server::with_client().await;
-    // A key whose announced length exceeds the message.
+    // A put whose `key` field has the wrong wire type: varint instead of bytes.
     #[derive(Clone, PartialEq, prost::Message)]
     struct MalformedPut {
         #[prost(uint64, tag = "1")]

@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn reads_that_hang_leave_threads_for_computations() {
+    async fn hung_disk_reads_do_not_starve_cpu_bound_jobs() {
         let offload = Offload::start().unwrap();
         let threads = offload.disk.permits.available_permits();
         let disk = Arc::new(parking_lot::RwLock::new(()));

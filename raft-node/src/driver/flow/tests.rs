@@ -97,7 +97,7 @@ fn a_follower_that_needs_compacted_entries_gets_a_snapshot() {
     harness.driver.cx.raw_node.mut_store().compact(25).unwrap();
     harness.tick();
     receive_heartbeat_response(&mut harness);
-    // Member 2's window is full, so it needs nothing until it has responded to an empty append.
+    // Member 2's in-flight window is full, so no snapshot is sent until it has responded to an empty append.
     let empty_append = take_appends(&mut harness).remove(0);
     assert_eq!(empty_append.entries, []);
     harness.acknowledge(2, empty_append.index);

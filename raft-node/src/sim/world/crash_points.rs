@@ -25,7 +25,7 @@ const WRITE_MS: u32 = 40;
 /// A script that waits for longer is stuck.
 const WAIT_MS_MAX: u32 = 3000;
 
-/// The crashes of one victim.
+/// The crash points recorded for the member under test.
 struct Crashes {
     victim: u64,
     /// The number of disk operations so far.

@@ -92,7 +92,7 @@ impl World {
         let (proposals, reads) = process.take_responses();
         for (request, result) in proposals {
             match result {
-                // Scripts make several changes with this ID.
+                // Scripted scenarios reuse request ID 0 for several membership changes, so it is not checked.
                 _ if request == 0 => {}
                 Ok(index) => {
                     let previous = self.acknowledged.insert(request, index);

@@ -181,7 +181,7 @@ impl DiskFile for RealFile {
 /// with each other.
 fn set_lock(file: &File, is_held: bool) -> Result<(), Errno> {
     use FlockOperation::{NonBlockingLockExclusive, Unlock};
-    retry_on_intr(|| match lock_records(file, is_held) {
+    retry_on_intr(|| match set_ofd_lock(file, is_held) {
         Err(Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS) => flock(
             file,
             if is_held {
@@ -196,7 +196,7 @@ fn set_lock(file: &File, is_held: bool) -> Result<(), Errno> {
 
 /// Takes or releases an open file description lock on the entire file. rustix has no wrapper for this.
 #[cfg(target_os = "linux")]
-fn lock_records(file: &File, is_held: bool) -> Result<(), Errno> {
+fn set_ofd_lock(file: &File, is_held: bool) -> Result<(), Errno> {
     use std::os::fd::AsRawFd;
 
     use nix::{
@@ -222,7 +222,7 @@ fn lock_records(file: &File, is_held: bool) -> Result<(), Errno> {
 }
 
 #[cfg(not(target_os = "linux"))]
-fn lock_records(_: &File, _: bool) -> Result<(), Errno> {
+fn set_ofd_lock(_: &File, _: bool) -> Result<(), Errno> {
     Err(Errno::NOSYS)
 }
 

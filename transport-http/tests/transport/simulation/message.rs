@@ -69,7 +69,7 @@ pub(crate) struct Stamp {
 const STAMP_BYTES: usize = 8 * 7;
 
 impl Stamp {
-    /// Generates the message of this stamp.
+    /// Builds the message that this stamp identifies.
     pub(crate) fn message(&self) -> Message {
         let message = Message {
             msg_type: self.kind() as i32,

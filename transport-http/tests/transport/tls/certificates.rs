@@ -88,7 +88,7 @@ async fn accepts_the_same_certificates_as_etcd() {
 }
 
 #[tokio::test]
-async fn a_common_name_is_decoded_by_its_tag() {
+async fn a_common_name_is_decoded_according_to_its_asn1_string_type() {
     let files = TlsFiles::new(&Authority::new("usual"), LEAF);
     // In UCS-2, the bytes of the second name are those of "root" in ASCII.
     for (name, is_root) in [("root", true), ("\u{726f}\u{6f74}", false)] {

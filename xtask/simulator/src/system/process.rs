@@ -63,7 +63,7 @@ impl Process {
         with_scheduler(|scheduler| scheduler.set_paused(self.0, is_paused));
     }
 
-    /// Changes the wall clock of a process: what it would have shown at the start of the simulation.
+    /// Sets the process's wall-clock epoch, which is its time at the start of the simulation.
     pub fn set_wall_clock(self, start: Duration) {
         with_scheduler(|scheduler| scheduler.set_wall_clock(self.0, start));
     }

@@ -23,8 +23,8 @@ use crate::{
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval between two renewals.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
-/// The TTL of a renewed lease. Even on the fastest clock, it covers that interval, three election timeouts, and an
-/// attempt on each member of a minority.
+/// The TTL of a renewed lease. Even on the fastest clock, it outlasts `RENEWAL_INTERVAL`, three election timeouts, and
+/// one timed-out attempt per unavailable member (at most a minority).
 const TTL_SECS: i64 = 8;
 
 /// Puts or reads a key.

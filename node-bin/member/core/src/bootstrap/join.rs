@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_member_with_client_urls_was_started_before() {
+    async fn a_member_with_client_urls_counts_as_bootstrapped() {
         let net = MockNetwork::default().with("http://b/members", MEMBERS);
         let list = urls(&["http://x", "http://b"]);
         assert!(is_bootstrapped(&net, &list, MemberId(7)).await);

@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_keeps_a_quorum_of_running_members() {
+    fn member_removal_is_rejected_if_it_would_break_quorum() {
         let local_id = MemberId(1);
         let not_enough_started = Err(MemberError::NotEnoughStartedMembers);
         let unhealthy = Err(MemberError::Unhealthy);

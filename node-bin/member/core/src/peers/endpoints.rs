@@ -458,7 +458,7 @@ mod tests {
         clippy::disallowed_methods,
         reason = "also covers the released wrapper"
     )]
-    fn a_forwarded_promotion_round_trip() {
+    fn forwarded_promotion_responses_are_parsed() {
         let read = |status: u16, body: &str| {
             read_promotion(StatusCode::from_u16(status).unwrap(), body.as_bytes())
         };

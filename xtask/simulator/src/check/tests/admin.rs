@@ -96,7 +96,7 @@ fn an_active_alarm_is_listed_and_rejects_puts() {
 }
 
 #[test]
-fn a_backup_has_the_keys_of_one_recent_revision() {
+fn a_backup_must_be_a_consistent_and_recent_snapshot() {
     let backup = |restored| {
         move |history: &mut History| {
             history.backups.push(Backup {

@@ -81,7 +81,7 @@ pub struct FaultyCluster {
 }
 
 impl Fault {
-    /// The faults that have a row for each role and load.
+    /// The faults that are tested with every combination of member role and load.
     pub const ALL: [Fault; 6] = [
         Fault::Full,
         Fault::Slow,

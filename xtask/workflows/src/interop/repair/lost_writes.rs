@@ -80,7 +80,8 @@ pub(in crate::interop) fn lost_writes(server: &Path, etcd: &GoEtcd) -> Result<()
         };
         for (commit, image) in images.iter().enumerate() {
             let (is_intact, report) = repair(image)?;
-            // The older state in the file must not mask a false warning about the newer one.
+            // The report must have no warning about `snap/db` either, because an intact older commit could otherwise
+            // hide a false positive on the newest one.
             if !is_intact || report.contains("snap/db: ") {
                 bail!("the database of commit {commit} is in doubt\n{report}");
             }
