@@ -119,9 +119,13 @@ impl MemberBuilder {
             port_zero: PortZero::Replace,
             ..LaunchOptions::unsupervised(&config)
         };
+        let listens_for_peers = !config.listen_peer_urls.is_empty() || network.accepted.is_some();
         let result = start::launch(config, Metrics::new()?, network, options).await;
         let running = result.map_err(LaunchError::into_public)?;
-        Ok(Member { running })
+        Ok(Member {
+            running,
+            listens_for_peers,
+        })
     }
 
     fn into_flags(self) -> Vec<String> {

@@ -23,6 +23,7 @@ use crate::start::{EmbedError, Running};
 /// ```
 pub struct Member {
     pub(crate) running: Running,
+    pub(crate) listens_for_peers: bool,
 }
 
 impl Member {
@@ -34,9 +35,12 @@ impl Member {
     /// Returns the URLs that this member advertises to other members. If it listens on port 0, they have the port that it
     /// got.
     ///
-    /// Like etcd, a member always advertises a peer URL. The default is `http://localhost:2380`, even if the member does
-    /// not listen for peers.
+    /// The result is empty if the member does not listen for peers, although the member list then shows etcd's default,
+    /// `http://localhost:2380`.
     pub fn peer_urls(&self) -> Vec<String> {
+        if !self.listens_for_peers {
+            return Vec::new();
+        }
         url::strings(&self.running.member.config.advertise_peer_urls)
     }
 

@@ -74,6 +74,8 @@ async fn a_restarted_member_publishes_its_new_client_port() {
     let dir = tempfile::tempdir().unwrap();
     let first = start_and_wait(builder(dir.path())).await;
     connect(&first).put("key", "value").await.unwrap();
+    // A restart with the returned URLs must not listen on etcd's default peer port.
+    assert!(first.peer_urls().is_empty());
     first.stop().await.unwrap();
 
     let second = start_and_wait(builder(dir.path())).await;
