@@ -163,7 +163,7 @@ impl ClientGroup {
         self.load.url.trim_start_matches("http://")
     }
 
-    /// Runs the clients of one connection until it ends.
+    /// Runs the clients of one connection until the connection closes.
     async fn run_grpc_clients(self: &Arc<ClientGroup>, number: usize) -> BenchResult {
         let connection = Connection::from_socket(&self.load.url, self.connect().await?).await?;
         let per_connection = self.load.clients_per_connection;

@@ -311,7 +311,7 @@ pub(super) fn overload(cluster: &Cluster, collector: &mut Collector) {
         window.before.kind.and(window.now.kind)?;
         let Details { before, now, .. } = collector.context.details(member);
         let rejected = now.rejected - before.rejected;
-        // A wait is recorded only when it ends, so the gauge is needed to see a queue that does not move.
+        // A wait is recorded only after it completes, so only the gauge reveals a stalled queue.
         let mean_queue = (now.waited - before.waited) / window.seconds();
         let queue = mean_queue.max(now.waiting.min(before.waiting));
         let (effect, metric, value, limit) = if rejected > 0.0 {
