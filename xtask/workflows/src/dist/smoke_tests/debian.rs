@@ -146,15 +146,9 @@ pub fn run(package: &Path) -> Result<()> {
     for steps in [STEPS].iter().chain(rollback::SCENARIOS) {
         let mut machine = Machine::boot(&root, package)?;
         machine.functions.clone_from(&functions);
-        for (command, expected) in *steps {
-            let actual = machine.run(command)?;
-            let expected = expected.replace("ANNOUNCED", &ANNOUNCED.to_string());
-            if actual != expected {
-                bail!("`{command}` prints {actual:?}, not {expected:?}");
-            }
-        }
-        machine.nspawn.signal("TERM")?;
-        machine.nspawn.wait(TIMEOUT)?;
+        let result = machine.check(steps);
+        // Killing `systemd-nspawn` would leave the system running, so shut it down after a failure too.
+        result.and(machine.shut_down())?;
     }
     Ok(())
 }
@@ -218,6 +212,24 @@ impl Machine {
             machine.run("systemctl is-active etcd")
         })?;
         Ok(machine)
+    }
+
+    /// Runs the steps, and stops at the first one whose output is wrong.
+    fn check(&self, steps: Steps) -> Result<()> {
+        for (command, expected) in steps {
+            let actual = self.run(command)?;
+            let expected = expected.replace("ANNOUNCED", &ANNOUNCED.to_string());
+            if actual != expected {
+                bail!("`{command}` prints {actual:?}, not {expected:?}");
+            }
+        }
+        Ok(())
+    }
+
+    /// Shuts the system down and waits until it has stopped.
+    fn shut_down(mut self) -> Result<()> {
+        self.nspawn.signal("TERM")?;
+        self.nspawn.wait(TIMEOUT).map(drop)
     }
 
     /// Runs a shell command line in the machine and returns its output.
