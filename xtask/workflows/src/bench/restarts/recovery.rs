@@ -47,6 +47,8 @@ const KILLS_PER_ROUND: usize = 3;
 const SETTLE_DELAY: Duration = Duration::from_secs(2);
 /// The resolution of the failover time.
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
+/// Longer than a normal catch-up, which therefore sees no other load.
+const BACKGROUND_PUT_INTERVAL: Duration = Duration::from_secs(5);
 const RECOVERY_TIME: &str = "recovery time (ms)";
 
 /// The measurements of every sample, for each of [`CASES`].
@@ -132,8 +134,12 @@ fn catch_up(cluster: &mut Cluster, missed_puts: u64) -> Result<Vec<Measurement>>
         has_raft_snapshot(&cluster.members[follower].data_dir)?,
         "the follower has not saved a Raft snapshot, so its startup time would not be typical"
     );
-    overwrite(&cluster.members[leader].client_url, missed_puts)?;
+    let leader_url = &cluster.members[leader].client_url;
+    overwrite(leader_url, missed_puts)?;
 
+    // Dropping the set stops the task.
+    let mut background = JoinSet::new();
+    background.spawn(put_occasionally(Client::lazy(leader_url)?));
     let started = Instant::now();
     cluster.start(follower)?;
     wait_caught_up(cluster, follower)?;
@@ -141,6 +147,18 @@ fn catch_up(cluster: &mut Cluster, missed_puts: u64) -> Result<Vec<Measurement>>
     let snapshots = cluster.members[follower].metric("etcd_network_snapshot_receive_success");
     let snapshots = Plain.measurement("snapshots received", snapshots.unwrap_or_default());
     Ok(vec![time, snapshots])
+}
+
+/// Keeps the cluster from being completely idle, because an etcd 3.7.5 follower might never become healthy otherwise.
+///
+/// etcd does not update its applied index when it installs a snapshot, so it rejects proposals with "too many requests"
+/// until it applies another entry. That includes any retry of the proposal that publishes its attributes at startup.
+async fn put_occasionally(client: Client) {
+    loop {
+        tokio::time::sleep(BACKGROUND_PUT_INTERVAL).await;
+        // If the leader is unavailable, waiting for the follower reports it.
+        let _ = client.put("probe", "").await;
+    }
 }
 
 /// Overwrites this many keys, with one put each.
