@@ -151,8 +151,9 @@ fn catch_up(cluster: &mut Cluster, missed_puts: u64) -> Result<Vec<Measurement>>
 
 /// Keeps the cluster from being completely idle, because an etcd 3.7.5 follower might never become healthy otherwise.
 ///
-/// etcd does not update its applied index when it installs a snapshot, so it rejects proposals with "too many requests"
-/// until it applies another entry. That includes any retry of the proposal that publishes its attributes at startup.
+/// etcd does not update its applied index when it installs a snapshot. If the snapshot skips more than 5000 entries, etcd
+/// rejects proposals with "too many requests" until it applies another entry. That includes any retry of the proposal that
+/// publishes its attributes at startup.
 async fn put_occasionally(client: Client) {
     loop {
         tokio::time::sleep(BACKGROUND_PUT_INTERVAL).await;
