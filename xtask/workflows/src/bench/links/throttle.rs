@@ -29,8 +29,8 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// The size of the socket receive buffer in front of a link. A large buffer would hide the link's speed from the
 /// sender.
 const BUFFER_BYTES: u32 = 128 << 10;
-/// The maximum number of bytes in flight in one direction of a connection. They stop counting when they arrive, after half
-/// a round trip, so this acts like a TCP window of twice the size.
+/// The maximum number of bytes in flight in one direction of a connection. Bytes are released on delivery, which takes
+/// half a round trip, so this is equivalent to a TCP window of twice the size.
 const WINDOW_BYTES: usize = 4 << 20;
 /// How late a timer may fire without reducing throughput.
 const TIMER_SLACK: Duration = Duration::from_millis(5);

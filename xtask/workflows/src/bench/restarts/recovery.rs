@@ -47,7 +47,7 @@ const KILLS_PER_ROUND: usize = 3;
 const SETTLE_DELAY: Duration = Duration::from_secs(2);
 /// The resolution of the failover time.
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
-/// Longer than a normal catch-up, which therefore sees no other load.
+/// The interval between background puts. A catch-up normally finishes before the first one, so they do not affect it.
 const BACKGROUND_PUT_INTERVAL: Duration = Duration::from_secs(5);
 const RECOVERY_TIME: &str = "recovery time (ms)";
 
