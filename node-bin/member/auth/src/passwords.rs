@@ -112,17 +112,9 @@ mod tests {
     #[tokio::test]
     async fn hashing_does_not_block_the_runtime() {
         let offload = Offload::start().unwrap();
-        let passwords = passwords();
-        let mut hashing = std::pin::pin!(passwords.hash(&offload, "secret".into()));
-        let mut yields = 0;
-        let hashed = loop {
-            tokio::select! {
-                biased;
-                hashed = &mut hashing => break hashed,
-                () = tokio::task::yield_now() => yields += 1,
-            }
-        };
-        assert!(hashed.is_ok() && yields > 0);
+        let current_thread = || std::thread::current().id();
+        let hashing_thread = passwords().run(&offload, current_thread).await.unwrap();
+        assert_ne!(hashing_thread, current_thread());
     }
 
     #[tokio::test(start_paused = true)]
