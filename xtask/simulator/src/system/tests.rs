@@ -151,7 +151,8 @@ fn seed_determines_tokio_task_order() {
         ]);
         let output = command.env("SEED", seed).output().unwrap();
         let text = String::from_utf8(output.stdout).unwrap();
-        let orders = text.lines().filter(|line| line.starts_with("order"));
+        // On one core, the test harness prints the test's name on the same line as its first output.
+        let orders = text.lines().filter(|line| line.contains("order: "));
         orders.map(String::from).collect::<Vec<_>>()
     };
     let first = orders("1");
