@@ -123,7 +123,11 @@ fn a_former_leader_that_restarts_last_is_not_ahead_of_its_cluster() {
 #[test]
 fn a_stray_member_without_a_quorum_stops_serving_even_if_it_starts_first() {
     let machines = Machines::with_members(&[2, 3]);
-    drop(machines.start([2, 3]));
+    // A member serves without a quorum only if its data shows that it has served before. If it were killed this soon
+    // after its first start, that might not be on disk yet.
+    for mut member in machines.start([2, 3]) {
+        member.terminate();
+    }
     machines.write_members_file(&[0, 1]);
     for mut member in machines.start([0, 1]) {
         member.terminate();
