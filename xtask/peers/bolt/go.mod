@@ -1,7 +1,7 @@
 module peers/bolt
 
-go 1.26.0
+go 1.27.0
 
-require go.etcd.io/bbolt v1.4.3
+require go.etcd.io/bbolt v1.5.1
 
 require golang.org/x/sys v0.49.0 // indirect
