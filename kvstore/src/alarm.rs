@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, ops::ControlFlow};
 
+use go_fmt::quoted;
 use prost::Message;
 
 use crate::{
@@ -29,7 +30,9 @@ impl Alarms {
             // start.
             match AlarmMember::decode(key) {
                 Ok(alarm) => drop(alarms.active.insert((alarm.alarm, alarm.member_id))),
-                Err(error) => tracing::warn!(?key, %error, "ignoring a corrupt alarm record"),
+                Err(error) => {
+                    tracing::warn!(key = %quoted(key), %error, "ignoring a corrupt alarm record")
+                }
             }
             ControlFlow::Continue(())
         })?;

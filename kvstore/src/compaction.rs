@@ -9,6 +9,7 @@
 
 use std::time::{Duration, Instant};
 
+use go_fmt::duration;
 use transport_core::failpoint;
 
 use crate::{
@@ -49,7 +50,7 @@ impl Background {
             self.metrics.compaction_finished(elapsed);
             tracing::info!(
                 "compact-revision" = job.revision,
-                took = ?elapsed,
+                took = %duration::format(elapsed),
                 "finished scheduled compaction"
             );
         }
@@ -146,9 +147,6 @@ impl Background {
     }
 
     fn sleep(&self, duration: Duration) -> Result<(), ApplyError> {
-        match self.backlog.sleep(duration) {
-            true => Ok(()),
-            false => Err(ApplyError::Interrupted),
-        }
+        self.backlog.sleep(duration).ok_or(ApplyError::Interrupted)
     }
 }

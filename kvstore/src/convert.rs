@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use redb::{Builder, ReadableDatabase, TableDefinition};
+use redb::{Builder, ReadableDatabase, ReadableTable, TableDefinition};
 
 use crate::{
     backend::{Backend, Batch, Bucket, bolt::BoltBackend},
@@ -56,7 +56,7 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
     for bucket in Bucket::ALL {
         let table = TableDefinition::<&[u8], &[u8]>::new(bucket.name());
         let table = read_txn.open_table(table).map_err(io::Error::other)?;
-        for row in table.range::<&[u8]>(..).map_err(io::Error::other)? {
+        for row in table.iter().map_err(io::Error::other)? {
             let (key, value) = row.map_err(io::Error::other)?;
             let [key, value] = [key.value(), value.value()].map(Bytes::copy_from_slice);
             bytes += key.len() + value.len();
@@ -73,9 +73,13 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
+    use std::{fs, ops::ControlFlow};
+
+    use kvstore_pb::mvccpb::KeyValue;
+    use prost::Message;
 
     use super::*;
+    use crate::backend::ALL_ROWS;
 
     #[test]
     fn a_redb_store_is_converted_to_bbolt_and_then_removed() {
@@ -105,6 +109,28 @@ mod tests {
                 assert_eq!(value.as_deref(), Some(&[row; 100][..]));
             }
         }
+    }
+
+    /// The server that used redb 4.6 wrote this file. It was killed after 40 puts and a delete, so redb must repair it.
+    #[test]
+    fn a_store_written_by_redb_4_is_converted() {
+        let dir = tempfile::tempdir().unwrap();
+        let from = dir.path().join("store.redb");
+        let to = dir.path().join("db");
+        fs::copy("tests/fixtures/store.redb", &from).unwrap();
+        convert_store(&from, &to).unwrap();
+
+        let view = BoltBackend::open(&to, 1 << 20).unwrap().view().unwrap();
+        let mut rows = Vec::new();
+        view.scan(Bucket::Key, ALL_ROWS, &mut |_, row| {
+            let row = KeyValue::decode(row).unwrap();
+            rows.push((row.key, row.value));
+            ControlFlow::Continue(())
+        })
+        .unwrap();
+        let puts = (1..=40).map(|n| (format!("key/{n}").into(), format!("value-{n}").into()));
+        let deletion = (Bytes::from("key/40"), Bytes::new());
+        assert_eq!(rows, puts.chain([deletion]).collect::<Vec<_>>());
     }
 
     #[test]

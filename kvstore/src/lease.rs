@@ -222,6 +222,8 @@ fn write_row(id: i64, times: LeaseTimes, batch: &mut Batch) {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -278,13 +280,13 @@ mod tests {
         assert_eq!(keys, ["a", "aa", "b"]);
         assert_eq!(leases.lease_of(b"a"), 0);
         assert_eq!(leases.revoke(5, &mut batch), Err(ApplyError::LeaseNotFound));
-        assert!(matches!(
+        assert_matches!(
             batch.ops.last(),
             Some(Op::Delete {
                 bucket: Bucket::Lease,
                 ..
             })
-        ));
+        );
     }
 
     #[test]
@@ -333,7 +335,7 @@ mod tests {
         batch.put(Bucket::Lease, vec![0; 8], vec![0xff; 3]);
         backend.commit(&batch).unwrap();
         let result = Leases::load(&*backend.view().unwrap(), 2);
-        assert!(matches!(result, Err(BackendError::Damaged(_))));
+        assert_matches!(result, Err(BackendError::Damaged(_)));
     }
 
     proptest! {

@@ -338,7 +338,7 @@ impl fmt::Display for Defect {
                 write!(f, "there is no bucket `{}`; missing: {}", bucket.name(), describe_bucket(*bucket))
             }
             Defect::Unparsed(bucket, reason) => {
-                write!(f, "{}; missing: {}", reason.escape_debug(), describe_bucket(*bucket))
+                write!(f, "{}; missing: {}", go_fmt::escaped(reason), describe_bucket(*bucket))
             }
         }
     }

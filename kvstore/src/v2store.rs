@@ -9,6 +9,7 @@
 
 use std::{collections::BTreeMap, fmt};
 
+use go_fmt::quoted;
 use serde::{
     Deserialize, Deserializer, Serialize,
     de::{Error as _, IgnoredAny, MapAccess, Visitor},
@@ -46,7 +47,7 @@ pub enum V2StoreError {
     #[error("the v2store document cannot be read: {0}")]
     Json(#[from] serde_json::Error),
     /// The name of a member's directory is not a valid member ID.
-    #[error("the v2store document has an invalid member id {0:?}")]
+    #[error("the v2store document has an invalid member id {}", quoted(.0))]
     Id(String),
     /// The attributes of a member are missing or invalid.
     #[error("the v2store document has no valid {file} of member {id}")]
@@ -57,7 +58,7 @@ pub enum V2StoreError {
         file: &'static str,
     },
     /// The cluster version is invalid.
-    #[error("the v2store document has an invalid cluster version {0:?}")]
+    #[error("the v2store document has an invalid cluster version {}", quoted(.0))]
     Version(String),
 }
 

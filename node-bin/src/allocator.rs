@@ -10,8 +10,6 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Below this memory limit, freed memory is returned to the OS promptly.
 const SMALL_LIMIT_BYTES: u64 = 512 << 20;
-/// mimalloc's `mi_option_purge_delay`, which the bindings do not name.
-const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 const SMALL_PURGE_DELAY_MS: std::ffi::c_long = 10;
 
 /// Makes the allocator fit into a small memory limit. By default, it keeps freed memory for a second, in which a follower
@@ -19,11 +17,8 @@ const SMALL_PURGE_DELAY_MS: std::ffi::c_long = 10;
 pub(crate) fn tune_for_memory_limit(limit_bytes: Option<u64>) {
     let is_small = limit_bytes.is_some_and(|bytes| bytes < SMALL_LIMIT_BYTES);
     if is_small && std::env::var_os("MIMALLOC_PURGE_DELAY").is_none() {
-        // SAFETY: the function takes no pointer. It is not thread-safe, but no other thread has been started yet.
-        #[expect(unsafe_code, reason = "the crate `mimalloc` does not wrap this call")]
-        unsafe {
-            libmimalloc_sys::mi_option_set(PURGE_DELAY, SMALL_PURGE_DELAY_MS);
-        }
+        // Setting an option is not thread-safe, but no other thread has been started yet.
+        mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, SMALL_PURGE_DELAY_MS);
     }
 }
 
@@ -42,22 +37,6 @@ pub(crate) fn disable_huge_pages() {
 pub(crate) async fn return_freed_memory() {
     loop {
         tokio::time::sleep(PURGE_INTERVAL).await;
-        // SAFETY: the function takes no pointer, and any thread may call it at any time.
-        #[expect(unsafe_code, reason = "the crate `mimalloc` does not wrap this call")]
-        unsafe {
-            libmimalloc_sys::mi_collect(true);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    /// An update of mimalloc could renumber its options.
-    #[test]
-    fn the_purge_delay_option_has_its_default_of_one_second() {
-        // SAFETY: the function takes no pointer, and no test sets an option.
-        #[expect(unsafe_code, reason = "the crate `mimalloc` does not wrap this call")]
-        let delay_ms = unsafe { libmimalloc_sys::mi_option_get(super::PURGE_DELAY) };
-        assert_eq!(delay_ms, 1000);
+        mimalloc::collect(true);
     }
 }

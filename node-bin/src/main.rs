@@ -1,10 +1,13 @@
 //! The server process: reads the command line, runs a member, and stops it on a signal.
 
+#![forbid(unsafe_code)]
+
 mod allocator;
 mod notify;
 
 use std::{env, ffi::OsString, fmt::Display, io, process::ExitCode};
 
+use go_fmt::duration;
 use node_bin::{
     config::{self, Config, Outcome},
     embed::PeerNetwork,
@@ -125,7 +128,7 @@ async fn run(config: Config) -> ExitCode {
             tracing::error!(fatal = true, reason, "the member failed while stopping");
         }
         Failure::StopTimedOut => {
-            tracing::error!(fatal = true, deadline = ?SHUTDOWN_TIMEOUT, "stopping took too long");
+            tracing::error!(fatal = true, deadline = %duration::format(SHUTDOWN_TIMEOUT), "stopping took too long");
         }
     }
     ExitCode::FAILURE

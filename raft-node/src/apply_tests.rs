@@ -1,5 +1,7 @@
 //! Tests of the apply loop, using a state machine that records its calls.
 
+use std::assert_matches;
+
 use parking_lot::Mutex;
 use testkit::raftpb;
 use transport_core::{
@@ -351,5 +353,5 @@ fn invalid_entries_are_errors() {
     let install = ApplyTask::Install(Box::new(snapshot_at(5)));
     apply.queue.push_back(install);
     let error = apply.run_once();
-    assert!(matches!(error, Err(ApplyError::Install { index: 5, .. })));
+    assert_matches!(error, Err(ApplyError::Install { index: 5, .. }));
 }

@@ -246,6 +246,8 @@ impl Storage for Log {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn entry(index: u64, term: u64, bytes: usize) -> Entry {
@@ -285,14 +287,14 @@ mod tests {
                 None
             ]
         );
-        assert!(matches!(
+        assert_matches!(
             log.term(2),
             Err(raft::Error::Store(StorageError::Compacted))
-        ));
-        assert!(matches!(
+        );
+        assert_matches!(
             log.term(9),
             Err(raft::Error::Store(StorageError::Unavailable))
-        ));
+        );
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Tests of recovery from consistent and inconsistent combinations of a log and a state machine.
 
+use std::assert_matches;
+
 use testkit::raftpb::{self, voters};
 use transport_core::raftpb::{ConfChange, ConfState, Entry, Snapshot};
 
@@ -115,7 +117,7 @@ fn a_snapshot_newer_than_the_state_machine_is_installed() {
         ..machine_at(4, 1)
     };
     let failed = start(contents(10, &[2], 2, 0, 10), machine);
-    assert!(matches!(failed, Err(StartError::Snapshot(_))));
+    assert_matches!(failed, Err(StartError::Snapshot(_)));
 }
 
 #[test]
@@ -127,51 +129,48 @@ fn a_term_recovered_from_the_entries_clears_the_vote() {
 #[test]
 fn a_log_that_contradicts_the_state_machine_is_rejected() {
     let lost = start(contents(10, &[2], 2, 0, 11), machine_at(15, 2));
-    assert!(matches!(
+    assert_matches!(
         lost,
         Err(StartError::LogLost {
             last: 11,
             needed: 15,
             what: "applied"
         })
-    ));
+    );
     let lost = start(contents(10, &[2], 2, 0, 13), machine_at(10, 2));
-    assert!(matches!(
+    assert_matches!(
         lost,
         Err(StartError::LogLost {
             needed: 13,
             what: "committed",
             ..
         })
-    ));
+    );
     let mismatch = start(contents(10, &[2, 3], 3, 0, 12), machine_at(12, 9));
-    assert!(matches!(
+    assert_matches!(
         mismatch,
         Err(StartError::Mismatch {
             index: 12,
             applied: 9,
             logged: 3
         })
-    ));
+    );
     let mut gap = contents(10, &[2, 3], 3, 0, 12);
     gap.entries.remove(0);
-    assert!(matches!(
-        start(gap, machine_at(10, 2)),
-        Err(StartError::Damaged(_))
-    ));
+    assert_matches!(start(gap, machine_at(10, 2)), Err(StartError::Damaged(_)));
     let decreasing_terms = contents(10, &[3, 2], 3, 0, 12);
-    assert!(matches!(
+    assert_matches!(
         start(decreasing_terms, machine_at(10, 2)),
         Err(StartError::Damaged(_))
-    ));
+    );
     let mut without_conf_state = contents(10, &[2], 2, 0, 10);
     let metadata = without_conf_state
         .snapshot
         .as_mut()
         .and_then(|s| s.metadata.as_mut());
     metadata.expect("it has").conf_state = None;
-    assert!(matches!(
+    assert_matches!(
         start(without_conf_state, machine_at(10, 2)),
         Err(StartError::Damaged(_))
-    ));
+    );
 }

@@ -328,6 +328,8 @@ impl<R> Drop for ShutdownGuard<R> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use tokio::sync::oneshot::error::TryRecvError;
     use transport_core::ClusterId;
 
@@ -367,7 +369,7 @@ mod tests {
         shared.fail(FatalError::LogLost("disk gone".into()));
         shared.fail(FatalError::Invalid("everything else".into()));
         let error = shared.watch_fatal().borrow().clone();
-        assert!(matches!(error, Some(FatalError::LogLost(_))), "{error:?}");
+        assert_matches!(error, Some(FatalError::LogLost(_)));
     }
 
     #[test]

@@ -137,7 +137,11 @@ impl ConfState {
     /// Lists the voters and learners for a log or error message, with IDs in hexadecimal.
     #[doc(hidden)]
     pub fn summary(&self) -> String {
-        format!("voters {:x?}, learners {:x?}", self.voters, self.learners)
+        let [voters, learners] = [&self.voters, &self.learners].map(|ids| {
+            let ids: Vec<String> = ids.iter().map(|id| format!("{id:x}")).collect();
+            ids.join(", ")
+        });
+        format!("voters [{voters}], learners [{learners}]")
     }
 
     /// Returns the configuration that results from applying an accepted change, with IDs in ascending order. A change

@@ -31,6 +31,7 @@ use crate::{
     observe::{
         activity::Activity,
         link::{LINK_EVENTS_MAX, LinkEvent},
+        log_fields::message_type,
         metrics::{Metrics, PeerMetrics},
     },
     queue::encoded_message::SentEntries,
@@ -184,7 +185,7 @@ impl PeerContext {
         self.send_failed();
         if let Some(suppressed) = self.dropped_wrapped_log.open() {
             tracing::warn!(
-                "message-type" = ?dropped.route_kind(),
+                "message-type" = message_type(dropped),
                 "local-member-id" = %self.env.config.id,
                 "remote-peer-id" = %self.id,
                 "held-back" = suppressed,

@@ -2,6 +2,7 @@
 
 use std::{io, time::Duration};
 
+use go_fmt::duration;
 use transport_core::{MemberId, http1::HttpError};
 use transport_http_net::UrlError;
 
@@ -51,7 +52,7 @@ pub enum ClientError {
         source: io::Error,
     },
     /// A step of the request took too long.
-    #[error("{url}: no {what} within {after:?}")]
+    #[error("{url}: no {what} within {}", duration::format(*.after))]
     Deadline {
         /// The member's URL.
         url: String,

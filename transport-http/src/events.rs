@@ -216,6 +216,8 @@ impl fmt::Debug for RaftEvents {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use futures_util::FutureExt;
 
     use super::*;
@@ -236,12 +238,10 @@ mod tests {
         let (sender, mut events) = event_queue(LOCAL, false);
         for index in 0..EVENT_MESSAGES_MAX {
             let outcome = sender.try_process(message(index));
-            assert!(matches!(outcome, TryProcess::Done(Ok(()))));
+            assert_matches!(outcome, TryProcess::Done(Ok(())));
         }
         let last = message(EVENT_MESSAGES_MAX);
-        assert!(
-            matches!(sender.try_process(last.clone()), TryProcess::Busy(returned) if returned == last)
-        );
+        assert_matches!(sender.try_process(last.clone()), TryProcess::Busy(returned) if returned == last);
         let mut processing = Box::pin(sender.process(last));
         assert_eq!(processing.as_mut().now_or_never(), None);
         sender.report_unreachable(PEER);
@@ -295,9 +295,7 @@ mod tests {
         let (sender, mut events) = event_queue(PEER, false);
         let rejected = Err(ProcessError::NotForUs(LOCAL));
         assert_eq!(sender.process(message(1)).await, rejected);
-        assert!(
-            matches!(sender.try_process(message(1)), TryProcess::Done(outcome) if outcome == rejected)
-        );
+        assert_matches!(sender.try_process(message(1)), TryProcess::Done(outcome) if outcome == rejected);
         assert_eq!(events.try_recv(), None);
     }
 }

@@ -7,7 +7,6 @@
 pub mod client;
 pub(crate) mod connection_limit;
 pub(crate) mod dialer;
-pub(crate) mod header_limit;
 pub(crate) mod http_connection;
 #[cfg(feature = "test-util")]
 pub mod memory;

@@ -179,7 +179,7 @@ impl Peer {
                 );
             }
             tracing::warn!(
-                "message-type" = ?message.route_kind(),
+                "message-type" = message_type(message),
                 "local-member-id" = %env.config.id,
                 from = %MemberId(message.from),
                 "remote-peer-id" = %id,

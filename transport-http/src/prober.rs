@@ -8,6 +8,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use go_fmt::duration;
 use http::{HeaderMap, Method, StatusCode};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
@@ -206,7 +207,7 @@ impl Prober {
             tracing::warn!(
                 "round-tripper-name" = round_tripper,
                 "remote-peer-id" = %self.peer.id,
-                rtt = ?rtt,
+                rtt = %duration::format(rtt),
                 error = %error,
                 "prober detected unhealthy status"
             );
@@ -215,7 +216,7 @@ impl Prober {
                 "round-tripper-name" = round_tripper,
                 "remote-peer-id" = %self.peer.id,
                 "clock-drift" = format_args!("{:.6}s", stats.clock_drift),
-                rtt = ?rtt,
+                rtt = %duration::format(rtt),
                 "prober found high clock drift"
             );
         }

@@ -86,7 +86,7 @@ impl Remote {
                     );
                 }
                 tracing::warn!(
-                    "message-type" = ?message.as_ref().route_kind(),
+                    "message-type" = message_type(message.as_ref()),
                     "local-member-id" = %env.config.id,
                     %from,
                     "remote-peer-id" = %id,

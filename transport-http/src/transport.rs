@@ -12,6 +12,7 @@ use std::{
     time::Instant,
 };
 
+use go_fmt::quoted_list;
 use tokio::{runtime::Handle, sync::Semaphore, time::sleep};
 use tokio_util::sync::CancellationToken;
 use transport_core::{
@@ -169,7 +170,7 @@ impl<R: Raft> Transport<R> {
         tracing::info!(
             "local-member-id" = %self.0.env.config.id,
             "remote-peer-id" = %id,
-            "remote-peer-urls" = ?urls,
+            "remote-peer-urls" = %quoted_list(urls),
             "added remote peer"
         );
         Ok(())
@@ -192,7 +193,7 @@ impl<R: Raft> Transport<R> {
         tracing::info!(
             "local-member-id" = %self.0.env.config.id,
             "remote-peer-id" = %id,
-            "remote-peer-urls" = ?urls,
+            "remote-peer-urls" = %quoted_list(urls),
             "updated remote peer"
         );
         Ok(())

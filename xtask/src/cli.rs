@@ -203,7 +203,7 @@ pub enum Workflow {
         profile: Option<PathBuf>,
     },
     /// Fuzz the decoders, parsers, message validation and the peer port.
-    #[command(after_help = requirements_help("rustup with a nightly compiler; it installs cargo-fuzz", "40 minutes"))]
+    #[command(after_help = requirements_help("a C++ compiler; it installs cargo-fuzz", "40 minutes"))]
     Fuzz {
         /// Run only these targets of xtask/fuzz.
         #[arg(value_name = "TARGET")]

@@ -118,7 +118,7 @@ const MODULE_LAYERS: &[(&str, &str)] = &[
     (
         "xtask/src",
         "verify
-        api book deny layers macos nightly oldest test up
+        api book deny layers macos nightly test up
         traffic
         cli sbom gateway series
         outcome",

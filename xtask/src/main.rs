@@ -10,7 +10,6 @@ mod deny;
 mod layers;
 mod macos;
 mod nightly;
-mod oldest;
 mod test;
 mod up;
 mod verify;

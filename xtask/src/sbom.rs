@@ -116,7 +116,7 @@ fn linked_crates(target: Option<&str>) -> Result<Vec<Component>> {
     let tree = workspace::output_of(&mut tree)?;
     let linked = BTreeSet::from_iter(tree.lines().filter_map(|line| {
         let (name, rest) = line.split_once(" v")?;
-        Some((name, rest.split(' ').next()?)).filter(|_| name != SERVER)
+        (name != SERVER).then_some((name, rest.split(' ').next()?))
     }));
     let packages = packages()?;
     let to_component = |(name, version): (&str, &str)| {

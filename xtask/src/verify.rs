@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Instant};
 use anyhow::{Result, bail};
 use xtask::{cli, cluster, workspace};
 
-use crate::{layers, oldest, test};
+use crate::{layers, test};
 
 /// The crates that offer a light build with TLS, and the features of that build.
 const LIGHT_BUILDS: [(&str, &str); 2] = [
@@ -48,11 +48,8 @@ pub fn verify(skip_tests: bool) -> Result<()> {
 
 /// Checks the given crates, or all published ones, individually, because in a workspace build a crate can use a feature
 /// that only another crate enables. `--minimal` disables their default features. `--light` checks the light builds
-/// instead, and `--abort` a build with `panic = "abort"`. `--oldest` checks the minimum versions of dependencies.
+/// instead, and `--abort` a build with `panic = "abort"`.
 pub fn check_crates(options: cli::CheckCrates) -> Result<()> {
-    if options.oldest {
-        return timed("minimum versions", oldest::check);
-    }
     if options.abort {
         return check_panic_abort_build();
     }

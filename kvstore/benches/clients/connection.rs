@@ -166,6 +166,7 @@ fn tls_config(ca_pem: &str) -> BenchResult<ClientConfig> {
             .add(certificate.map_err(error_text)?)
             .map_err(error_text)?;
     }
+    #[expect(deprecated, reason = "ring lacks post-quantum key exchange")]
     let provider = Arc::new(ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -17,7 +17,7 @@ use kvstore::pb::etcdserverpb::{
 };
 use parking_lot::Mutex;
 use prost::Message;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use testkit::request;

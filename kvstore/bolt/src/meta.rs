@@ -34,14 +34,13 @@ impl Meta {
             && u32_at(meta, 4)? == VERSION
             && u64_at(meta, META_CHECKSUM_OFFSET)? == fnv1a64(&meta[..META_CHECKSUM_OFFSET])
             && sizes.any(|size| size == page_size);
-        Some(Meta {
+        valid.then_some(Meta {
             page_size,
             root: u64_at(meta, 16)?,
             freelist: u64_at(meta, 32)?,
             high_water: u64_at(meta, 40)?,
             txid: u64_at(meta, 48)?,
         })
-        .filter(|_| valid)
     }
 
     /// Serializes this record as meta page `page_id`, without padding.

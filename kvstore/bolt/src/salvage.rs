@@ -328,7 +328,7 @@ impl Walk {
 fn check(tree: &Tree, page: &Page, (from, to): &Bounds, depth: usize) -> Result<(), &'static str> {
     let Some(last) = page.len().checked_sub(1) else {
         let is_root = page.is_leaf && depth == 0;
-        return is_root.then_some(()).ok_or("the page is empty");
+        return is_root.ok_or("the page is empty");
     };
     if from.as_ref().is_some_and(|from| page.key(0) != from) {
         return Err("the page's first key does not match its parent page");
@@ -338,7 +338,7 @@ fn check(tree: &Tree, page: &Page, (from, to): &Bounds, depth: usize) -> Result<
     }
     if !page.is_leaf {
         let fits = depth < tree.height.unwrap_or(DEPTH_MAX);
-        return fits.then_some(()).ok_or("the tree is too deep");
+        return fits.ok_or("the tree is too deep");
     }
     if tree.height.is_some_and(|height| height != depth) {
         return Err("the leaves have different depths");
@@ -351,8 +351,7 @@ fn check(tree: &Tree, page: &Page, (from, to): &Bounds, depth: usize) -> Result<
         Some(_) => holds_only(page, Kind::Row),
         None => holds_only(page, Kind::Bucket) && parse_buckets(page).all(is_valid),
     };
-    fits.then_some(())
-        .ok_or("the page belongs to a different B+tree")
+    fits.ok_or("the page belongs to a different B+tree")
 }
 
 fn holds_only(page: &Page, kind: Kind) -> bool {

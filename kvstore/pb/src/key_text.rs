@@ -9,12 +9,11 @@ pub fn escaped(name: impl AsRef<[u8]>) -> String {
     for chunk in name.as_ref().utf8_chunks() {
         for (offset, char) in chunk.valid().char_indices() {
             let is_plain = match char {
-                ' ' | '*' | '\'' | '…' => false,
+                ' ' | '*' | '\'' | '\\' | '…' => false,
                 '(' | '-' => !text.is_empty(),
-                '"' => true,
-                _ if offset == 0 => char.escape_debug().len() == 1,
-                // A string's `escape_debug` accepts a combining mark that follows another character.
-                _ => format!("a{char}").escape_debug().count() == 2,
+                // A leading mark would combine with the text before it.
+                _ if offset == 0 && go_fmt::is_mark(char) => false,
+                _ => go_fmt::is_printable(char),
             };
             if is_plain {
                 text.push(char);

@@ -163,6 +163,8 @@ fn decode_v2(data: &Bytes) -> Result<V2Request, EntryError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -220,7 +222,7 @@ mod tests {
     #[test]
     fn v2_values_need_not_be_utf8() {
         let data = Bytes::from_static(b"\x08\x05\x12\x03PUT\x1a\x02/1\x22\x02\xff\xfe\x28\x00");
-        assert!(matches!(decode(&data), Ok(Decoded::V2(request)) if request.id == 5));
+        assert_matches!(decode(&data), Ok(Decoded::V2(request)) if request.id == 5);
     }
 
     #[test]
@@ -237,11 +239,11 @@ mod tests {
             };
             decode(&request.encode_to_vec().into())
         };
-        assert!(matches!(put(0, Some(9)), Ok(Decoded::V3 { id: 9, .. })));
-        assert!(matches!(put(8, Some(9)), Ok(Decoded::V3 { id: 8, .. })));
-        assert!(matches!(put(8, None), Ok(Decoded::V3 { id: 8, .. })));
+        assert_matches!(put(0, Some(9)), Ok(Decoded::V3 { id: 9, .. }));
+        assert_matches!(put(8, Some(9)), Ok(Decoded::V3 { id: 8, .. }));
+        assert_matches!(put(8, None), Ok(Decoded::V3 { id: 8, .. }));
         assert!(put(0, None).is_err());
-        assert!(matches!(decode(&Bytes::new()), Ok(Decoded::Empty)));
+        assert_matches!(decode(&Bytes::new()), Ok(Decoded::Empty));
     }
 
     proptest! {

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use go_fmt::quoted;
 
 use super::{
     StateMachine,
@@ -108,9 +109,9 @@ impl StateMachine {
         let membership = &mut self.state.membership;
         match effect {
             Effect::ClusterVersion(text) => {
-                let current: Version = text
-                    .parse()
-                    .map_err(|_| impossible(format!("{text:?} is not a cluster version")))?;
+                let current: Version = text.parse().map_err(|_| {
+                    impossible(format!("{} is not a cluster version", quoted(&text)))
+                })?;
                 let previous = membership.cluster_version();
                 Arc::make_mut(membership).set_cluster_version(current, &mut self.batch);
                 write_storage_version(storage_version_row(Some(current)), &mut self.batch);
@@ -146,9 +147,7 @@ impl StateMachine {
 /// Extracts the member ID from a path of the form `/0/members/<hex id>/attributes`.
 fn parse_attributes_path(path: &[u8]) -> Option<u64> {
     let path = std::str::from_utf8(path).ok()?;
-    let id = path
-        .strip_prefix("/0/members/")?
-        .strip_suffix("/attributes")?;
+    let id = path.strip_circumfix("/0/members/", "/attributes")?;
     let is_hex = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_hexdigit());
     u64::from_str_radix(id, 16).ok().filter(|_| is_hex)
 }

@@ -2,6 +2,8 @@
 
 mod checks;
 
+use std::assert_matches;
+
 use prost::Message;
 
 use super::*;
@@ -438,9 +440,6 @@ fn corrupt_rows_fail_to_load() {
         batch.put(bucket, key, vec![0xff; 3]);
         backend.commit(&batch).unwrap();
         let loaded = AuthStore::load(&*backend.view().unwrap());
-        assert!(
-            matches!(loaded, Err(BackendError::Damaged(_))),
-            "{bucket:?}"
-        );
+        assert_matches!(loaded, Err(BackendError::Damaged(_)));
     }
 }

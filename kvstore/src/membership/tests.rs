@@ -1,5 +1,7 @@
 //! The rules of configuration changes, and the rows they write.
 
+use std::assert_matches;
+
 use testkit::raftpb;
 
 use super::*;
@@ -339,7 +341,7 @@ fn corrupt_rows_are_errors() {
         batch.put(bucket, key, row);
         backend.commit(&batch).unwrap();
         let result = Membership::load(&*backend.view().unwrap());
-        assert!(matches!(result, Err(BackendError::Damaged(_))), "{key}");
+        assert_matches!(result, Err(BackendError::Damaged(_)), "{key}");
     }
 }
 

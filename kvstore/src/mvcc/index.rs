@@ -15,7 +15,7 @@ use std::{
     time::Instant,
 };
 
-use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::{
     block::Block,
@@ -85,11 +85,9 @@ impl Index {
         loop {
             let mut keys = Vec::new();
             let from = resume_key.as_deref().map_or(first, Bound::Included);
-            resume_key = self
-                .tree
-                .write()
-                .tree
-                .delete((from, end), at_rev, &mut keys);
+            let mut state = self.tree.write();
+            resume_key = state.tree.delete((from, end), at_rev, &mut keys);
+            end_step(state, resume_key.is_some());
             for (key, put) in keys {
                 on_deleted(&key, at_rev, put);
                 at_rev.sub += 1;
@@ -297,7 +295,17 @@ impl Index {
     ) -> Option<Box<[u8]>> {
         let mut state = self.tree.write();
         debug_assert!(state.floor >= at_rev);
-        state.tree.compact(at_rev, resume_key, limit, dropped_rows)
+        let resume_key = state.tree.compact(at_rev, resume_key, limit, dropped_rows);
+        end_step(state, resume_key.is_some());
+        resume_key
+    }
+}
+
+/// Releases the write lock after one step of a long change. If another step follows, the lock is handed to the waiting
+/// threads, because that step would otherwise take it again before they wake up.
+fn end_step(state: RwLockWriteGuard<'_, IndexState>, has_next_step: bool) {
+    if has_next_step {
+        RwLockWriteGuard::unlock_fair(state);
     }
 }
 

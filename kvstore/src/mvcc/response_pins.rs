@@ -11,6 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use go_fmt::duration;
 use parking_lot::Mutex;
 use slab::Slab;
 
@@ -89,7 +90,7 @@ impl ResponsePins {
             tracing::warn!(
                 remote = pin_state.client.map(tracing::field::display),
                 revision = pin_state.revision,
-                paused = ?now.saturating_duration_since(pin_state.last_progress_at),
+                paused = %duration::format(now.saturating_duration_since(pin_state.last_progress_at)),
                 "aborting a range response that the client is reading too slowly, so that compaction can free space"
             );
         }

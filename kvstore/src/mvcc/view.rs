@@ -130,13 +130,13 @@ impl<'k> ReadView<'k> {
     }
 
     fn check_may_block(&self) -> Result<(), ApplyError> {
-        self.may_block.then_some(()).ok_or(ApplyError::Interrupted)
+        self.may_block.ok_or(ApplyError::Interrupted)
     }
 
     fn check_span(&self, interval: KeyInterval<'_>) -> Result<(), ApplyError> {
         let is_small = || self.index().spans_at_most(interval, CACHED_READ_ROWS);
         let may_scan = self.may_block || is_small();
-        may_scan.then_some(()).ok_or(ApplyError::Interrupted)
+        may_scan.ok_or(ApplyError::Interrupted)
     }
 
     pub(super) fn index(&self) -> &'k Index {

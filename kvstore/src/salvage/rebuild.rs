@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeSet, fs, path::Path, sync::Arc};
 
+use kvstore_pb::authpb::User;
+use prost::Message;
 use sha2::{Digest, Sha256};
 use transport_core::{MemberId, raftpb::Entry};
 
@@ -30,6 +32,9 @@ const CHUNK_BYTES: usize = 8 << 20;
 
 /// The name under which a difference in the users' password hashes is reported when two stores are compared.
 pub(super) const PASSWORDS: &str = "passwords";
+
+/// The name of a part of the state, and its contents in a form that can be compared.
+pub(super) type StatePart = (&'static str, Vec<Vec<u8>>);
 
 /// A store opened on a recovered database. Its changes go to a scratch file or to memory, never to the original file.
 pub struct Rebuilt {
@@ -116,7 +121,7 @@ impl Rebuilt {
         Ok(difference.map(|((name, _), _)| *name))
     }
 
-    pub(super) fn non_key_state(&self) -> Result<[(&'static str, Vec<String>); 6], BackendError> {
+    pub(super) fn non_key_state(&self) -> Result<[StatePart; 6], BackendError> {
         /// Lease TTLs below this value are treated as equal, because each member raises short TTLs to a minimum that
         /// depends on its flags.
         const TTL_MIN_S: i64 = 100;
@@ -124,41 +129,48 @@ impl Rebuilt {
         let view = reader.last_commit();
         let auth = reader.auth();
         let leases = reader.leases();
-        let describe_rows = |bucket, describe: &dyn Fn(&[u8]) -> String| {
+        let encode_rows = |bucket, encode: &dyn Fn(&[u8]) -> Option<Vec<u8>>| {
             let mut rows = Vec::new();
             view.try_for_each_row(bucket, ALL_ROWS, |name, _| {
-                rows.push(format!("{name:?} {}", describe(name)));
+                rows.extend([name.to_vec(), encode(name).unwrap_or_default()]);
                 Ok::<_, BackendError>(())
             })?;
             Ok::<_, BackendError>(rows)
         };
         let user = |name: &[u8]| {
-            format!(
-                "{:?}",
-                auth.user(name).map(|user| (&user.name, &user.roles))
-            )
+            let user = auth.user(name)?;
+            let name_and_roles = User {
+                name: user.name.clone(),
+                roles: user.roles.clone(),
+                ..User::default()
+            };
+            Some(name_and_roles.encode_to_vec())
         };
-        let password = |name: &[u8]| format!("{:?}", auth.user(name).map(|user| &user.password));
+        let password = |name: &[u8]| Some(auth.user(name)?.password.to_vec());
         let role = |name: &[u8]| {
             let permissions = auth
                 .role(name)
                 .into_iter()
                 .flat_map(|role| &role.key_permission);
-            let permissions: BTreeSet<String> = permissions
-                .map(|permission| format!("{permission:?}"))
+            let permissions: BTreeSet<_> = permissions
+                .map(Message::encode_length_delimited_to_vec)
                 .collect();
-            format!("{permissions:?}")
+            Some(permissions.into_iter().flatten().collect())
         };
-        let lease =
-            |(id, times): (i64, LeaseTimes)| format!("{id} {}", times.granted_s.max(TTL_MIN_S));
-        let leases: BTreeSet<String> = leases.read().iter().map(lease).collect();
+        let lease = |(id, times): (i64, LeaseTimes)| {
+            format!("{id} {}", times.granted_s.max(TTL_MIN_S)).into_bytes()
+        };
+        let leases: BTreeSet<_> = leases.read().iter().map(lease).collect();
         Ok([
-            ("the auth status", vec![auth.enabled().to_string()]),
-            ("users", describe_rows(Bucket::AuthUsers, &user)?),
-            (PASSWORDS, describe_rows(Bucket::AuthUsers, &password)?),
-            ("roles", describe_rows(Bucket::AuthRoles, &role)?),
+            ("the auth status", vec![vec![auth.enabled().into()]]),
+            ("users", encode_rows(Bucket::AuthUsers, &user)?),
+            (PASSWORDS, encode_rows(Bucket::AuthUsers, &password)?),
+            ("roles", encode_rows(Bucket::AuthRoles, &role)?),
             ("leases", leases.into_iter().collect()),
-            ("alarms", vec![format!("{:?}", reader.alarms())]),
+            (
+                "alarms",
+                reader.alarms().iter().map(Message::encode_to_vec).collect(),
+            ),
         ])
     }
 

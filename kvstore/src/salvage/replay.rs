@@ -8,7 +8,7 @@ use transport_core::{MemberId, raftpb::Entry};
 use super::{
     Rebuilt,
     offline_disk::OfflineDisk,
-    rebuild::{CACHE_BYTES, PASSWORDS, replay_config},
+    rebuild::{CACHE_BYTES, PASSWORDS, StatePart, replay_config},
 };
 use crate::{
     apply::{Decoded, EntryOutcome, check_rows, decode},
@@ -42,7 +42,7 @@ impl ApplyRules {
 }
 
 /// A summary of everything that a restore preserves: keys and their history, leases, users, roles and alarms.
-pub struct Fingerprint(Vec<(&'static str, Vec<String>)>);
+pub struct Fingerprint(Vec<StatePart>);
 
 impl Fingerprint {
     /// Returns the name of the first component in which the two fingerprints differ, or `None` if they are equal.
@@ -99,10 +99,19 @@ impl Rebuilt {
     pub fn fingerprint(&mut self) -> Result<Fingerprint, FatalError> {
         self.store.flush()?;
         let keys = self.reader().hash_kv(0);
-        let keys = keys.map_err(|error| FatalError::Read(error.to_string()))?;
+        let (hash, revision) = keys.map_err(|error| FatalError::Read(error.to_string()))?;
         let non_key_state = self.non_key_state();
         let non_key_state = non_key_state.map_err(|error| FatalError::Read(error.to_string()))?;
-        let keys = ("keys", vec![format!("{keys:?}")]);
+        let keys = [
+            hash.hash.into(),
+            hash.revision,
+            hash.compact_revision,
+            revision,
+        ];
+        let keys = (
+            "keys",
+            keys.map(|number| number.to_be_bytes().to_vec()).into(),
+        );
         Ok(Fingerprint(
             [keys].into_iter().chain(non_key_state).collect(),
         ))

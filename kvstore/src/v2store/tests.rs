@@ -1,5 +1,7 @@
 //! Documents written by etcd are parsed, those written by node-bin are accepted by etcd, and corrupt ones are rejected.
 
+use std::assert_matches;
+
 use bytes::{Buf, Bytes};
 use proptest::prelude::*;
 use prost::encoding::decode_varint;
@@ -169,10 +171,7 @@ fn invalid_v2store_json_is_rejected_with_the_matching_error() {
         r#"{"Root":[]}"#,
         r#"{"Root":{"Children":[]}}"#,
     ] {
-        assert!(
-            matches!(parse_text(bad), Err(V2StoreError::Json(_))),
-            "{bad}"
-        );
+        assert_matches!(parse_text(bad), Err(V2StoreError::Json(_)), "{bad}");
     }
     let member = |files: &str| {
         parse_cluster(&format!(
@@ -193,10 +192,7 @@ fn invalid_v2store_json_is_rejected_with_the_matching_error() {
         r#"{"raftAttributes":{"Value":"7"}}"#,
         r#"{"raftAttributes":{"Value":"{}"},"attributes":{"Value":"x"}}"#,
     ] {
-        assert!(
-            matches!(member(bad), Err(V2StoreError::Member { .. })),
-            "{bad}"
-        );
+        assert_matches!(member(bad), Err(V2StoreError::Member { .. }), "{bad}");
     }
     let is_id_error = |children: &str| matches!(parse_cluster(children), Err(V2StoreError::Id(_)));
     assert!(is_id_error(r#"{"members":{"Children":{"x":{}}}}"#));
@@ -204,7 +200,7 @@ fn invalid_v2store_json_is_rejected_with_the_matching_error() {
     assert!(is_id_error(r#"{"removed_members":{"Children":{"+1":{}}}}"#));
     for bad in ["", "3.5", "3.5.x"] {
         let outcome = parse_cluster(&format!(r#"{{"version":{{"Value":"{bad}"}}}}"#));
-        assert!(matches!(outcome, Err(V2StoreError::Version(_))), "{bad}");
+        assert_matches!(outcome, Err(V2StoreError::Version(_)), "{bad}");
     }
 }
 

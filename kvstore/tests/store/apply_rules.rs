@@ -1,6 +1,6 @@
 //! Tests of what entries may contain, when they are rejected, and what the member must do after applying them.
 
-use std::sync::Arc;
+use std::{assert_matches, sync::Arc};
 
 use bytes::Bytes;
 use kvstore::{
@@ -73,10 +73,10 @@ fn every_entry_advances_the_index_even_if_it_fails() {
         .apply(2, 1, &test_store.entries[2].clone())
         .unwrap();
     assert_eq!((reapplied.request_id, reapplied.revision), (None, 2));
-    assert!(matches!(
+    assert_matches!(
         test_store.store.apply(5, 1, &Bytes::new()),
         Err(FatalError::Impossible { index: 5, .. })
-    ));
+    );
 }
 
 fn v2_request(method: &str, path: &str, val: &str) -> Bytes {
@@ -128,10 +128,7 @@ fn v2_requests_set_the_cluster_version_or_change_nothing() {
     assert_eq!(test_store.store.reader().cluster_version(), Some(current));
     let invalid_version_result =
         test_store.try_apply_bytes(v2_request("PUT", "/0/version", "three"));
-    assert!(matches!(
-        invalid_version_result,
-        Err(FatalError::Impossible { .. })
-    ));
+    assert_matches!(invalid_version_result, Err(FatalError::Impossible { .. }));
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Tests of the batches that are committed to the backend, and of backend errors.
 
 use std::{
+    assert_matches,
     sync::{
         Arc, Condvar, Mutex,
         atomic::{AtomicUsize, Ordering::*},
@@ -211,7 +212,7 @@ fn a_failed_commit_is_reported_once_and_never_retried() {
         let outcome = test_store.try_apply(request).map(drop);
         outcome.and_then(|()| test_store.store.flush()).err()
     });
-    assert!(matches!(&error, Some(FatalError::Commit(text)) if text.contains("no space left")));
+    assert_matches!(&error, Some(FatalError::Commit(text)) if text.contains("no space left"));
     assert_eq!(error_rx.recv_timeout(Duration::from_secs(10)).ok(), error);
     assert_eq!(
         test_store.store.publish().err(),

@@ -17,7 +17,7 @@ use kvstore::{
     pb::mvccpb::KeyValue,
 };
 use prost::Message;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use testkit::{request, wait::eventually};
 
 use crate::common::*;

@@ -1,6 +1,7 @@
 //! Configuration changes and published attributes from the log, with crashes and replays.
 
 use std::{
+    assert_matches,
     sync::{Arc, atomic::Ordering::Acquire},
     time::Duration,
 };
@@ -435,10 +436,7 @@ fn a_published_name_need_not_be_utf8() {
 fn attributes_of_an_unknown_member_are_fatal() {
     let mut test_store = TestStore::new();
     let outcome = test_store.try_apply_bytes(publish_attributes(5, "five"));
-    assert!(matches!(
-        outcome,
-        Err(FatalError::Impossible { index: 1, .. })
-    ));
+    assert_matches!(outcome, Err(FatalError::Impossible { index: 1, .. }));
 }
 
 #[test]
@@ -461,10 +459,7 @@ fn the_schema_version_follows_the_cluster_version() {
             }
         ));
         assert_eq!(applied.outcome, Ok(Response::Empty));
-        assert!(matches!(
-            applied.duty,
-            Some(SideEffect::ClusterVersion { .. })
-        ));
+        assert_matches!(applied.duty, Some(SideEffect::ClusterVersion { .. }));
         assert_eq!(storage_version(&mut test_store).as_deref(), expected);
     }
 }

@@ -1,6 +1,6 @@
 //! Tests of the validation of a database that is received with a snapshot.
 
-use std::fs;
+use std::{assert_matches, fs};
 
 use bytes::Bytes;
 use kvstore::{
@@ -104,8 +104,7 @@ fn a_received_database_that_cannot_be_opened_is_rejected() {
     for (reason, buckets) in cases {
         fs::write(&path, bolt_file(&buckets)).unwrap();
         let error = prepare_received(&path, &snapshot_at(7)).unwrap_err();
-        assert!(
-            matches!(&error, ReceivedError::Damaged(what) if what.contains(reason)),
+        assert_matches!(&error, ReceivedError::Damaged(what) if what.contains(reason),
             "{error}"
         );
     }
@@ -225,8 +224,5 @@ fn before_3_5_the_membership_comes_from_the_v2store() {
             .is_some()
     );
     assert_eq!(membership_3_6, load("go36-snapshot.db", &[]).unwrap());
-    assert!(matches!(
-        load("go34.db", b"{"),
-        Err(ReceivedError::Document(_))
-    ));
+    assert_matches!(load("go34.db", b"{"), Err(ReceivedError::Document(_)));
 }

@@ -1,6 +1,6 @@
 //! Tests of complete databases: snapshots that are sent to other members, and databases written by etcd.
 
-use std::{fs::File, path::Path, sync::Arc};
+use std::{assert_matches, fs::File, path::Path, sync::Arc};
 
 use kvstore::{
     ApplyError, OpenError, Store, StoreConfig,
@@ -177,10 +177,10 @@ fn an_installed_snapshot_reproduces_the_senders_state() {
         index: 5,
         ..metadata.clone()
     };
-    assert!(matches!(
+    assert_matches!(
         receiver.install(&file, &wrong_metadata),
         Err(OpenError::IndexMismatch { expected: 5, .. })
-    ));
+    );
     assert_eq!(
         reader.revision(),
         2,
@@ -265,8 +265,7 @@ fn a_corrupt_row_is_rejected_with_its_bucket_name() {
         batch.put(bucket, key.to_vec(), value.to_vec());
         backend.commit(&batch).unwrap();
         let error = Store::open_on(config(), backend).err().unwrap();
-        assert!(
-            matches!(&error, OpenError::Damaged { bucket: at, .. } if *at == bucket.name()),
+        assert_matches!(&error, OpenError::Damaged { bucket: at, .. } if *at == bucket.name(),
             "{error}"
         );
     }

@@ -1,5 +1,7 @@
 //! Transactions that only other members would propose. They may be in the log, so they need a defined result.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use kvstore::{
     ApplyError, FatalError, Response,
@@ -83,23 +85,21 @@ fn transactions_deeper_than_the_protobuf_limit_are_applied() {
             levels += 1;
         }
         assert_eq!(levels, depth);
-        assert!(matches!(
+        assert_matches!(
             level.responses[0].response,
             Some(response_op::Response::ResponsePut(_))
-        ));
+        );
     }
     assert_eq!(test_store.format_range(&request::range("k", "")), "k=deep");
     let result = test_store.try_apply(internal_request(txn(txn_with_depth(257))));
-    assert!(
-        matches!(&result, Err(FatalError::UnknownRequest { reason, .. }) if reason.contains("more than 256 levels"))
-    );
+    assert_matches!(&result, Err(FatalError::UnknownRequest { reason, .. }) if reason.contains("more than 256 levels"));
 }
 
 #[test]
 fn a_corrupt_request_fails_with_unknown_request() {
     let mut test_store = TestStore::new();
     let result = test_store.try_apply_bytes(Bytes::from_static(b"\x22\x05\x0a\x01k"));
-    assert!(matches!(result, Err(FatalError::UnknownRequest { .. })));
+    assert_matches!(result, Err(FatalError::UnknownRequest { .. }));
 }
 
 /// Writes `w` and reads `a` at the given revision.

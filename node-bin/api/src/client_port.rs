@@ -33,6 +33,7 @@ use std::{future::pending, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::Router;
 use futures_util::future::BoxFuture;
+use go_fmt::duration;
 use h2::{RecvStream, server};
 use http::{Request, Response, Version, header::CONTENT_TYPE};
 use kvstore::pb::method_table::Traffic;
@@ -214,7 +215,7 @@ impl<B: ServerBackend> ClientPort<B> {
                 // The client disconnected before it was accepted.
                 Err(error) if is_client_error(&error) => {}
                 Err(error) => {
-                    tracing::warn!(%error, pause = ?backoff, "accepting client connections failed");
+                    tracing::warn!(%error, pause = %duration::format(backoff), "accepting client connections failed");
                     self.stop
                         .run_until_cancelled(tokio::time::sleep(backoff))
                         .await;

@@ -58,9 +58,7 @@ impl Info {
         let Writer { format, program } = serde_json::from_slice(json).map_err(corrupt)?;
         let version = program.parse::<Version>().ok();
         if format > FORMAT_VERSION || version.is_none() || version > BINARY_VERSION.parse().ok() {
-            return Err(BackupError::NewerVersion(
-                program.escape_debug().to_string(),
-            ));
+            return Err(BackupError::NewerVersion(go_fmt::escaped(program)));
         }
         serde_json::from_slice(json).map_err(corrupt)
     }

@@ -9,10 +9,10 @@ pub const NAME_CHARS_MAX: usize = 48;
 pub fn printable(bytes: impl AsRef<[u8]>, chars_max: usize) -> String {
     let chunks = bytes.as_ref().utf8_chunks();
     let mut escaped_chars = chunks.flat_map(|chunk| {
-        let valid = chunk.valid().chars().map(|char| match char {
-            '"' | '\'' => char.to_string(),
-            _ => char.escape_debug().to_string(),
-        });
+        let valid = chunk
+            .valid()
+            .chars()
+            .map(|char| go_fmt::escaped(char.to_string()));
         valid.chain(chunk.invalid().iter().map(|byte| format!("\\x{byte:02x}")))
     });
     let mut text: String = escaped_chars.by_ref().take(chars_max).collect();
@@ -71,10 +71,11 @@ mod tests {
     #[test]
     fn printable_escapes_and_truncates_untrusted_text() {
         let hostile = ["a\u{202e}\x1b[2J\n<é>\\".as_bytes(), b"\xff"].concat();
-        let expected = r"a\u{202e}\u{1b}[2J\n<é>\\\xff";
+        let expected = r"a\u202e\x1b[2J\n<é>\\\xff";
         assert_eq!(printable(hostile, 99), expected);
         assert_eq!(printable("x".repeat(1 << 20), 3), "xxx…");
         assert_eq!(printable("xxx", 3), "xxx");
+        assert_eq!(printable("हिन्दी e\u{301}", 99), "हिन्दी e\u{301}");
     }
 
     #[test]

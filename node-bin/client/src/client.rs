@@ -3,9 +3,10 @@
 //! Invariant: a faulty member does not make a request fail as long as another member can serve it. The exception is a
 //! write that the faulty member may already have applied.
 
-use std::{fmt, mem, sync::Arc, time::Duration};
+use std::{fmt, mem, mem::DropGuard, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use go_fmt::duration;
 use http::{HeaderMap, HeaderName, HeaderValue, header::AUTHORIZATION};
 use kvstore_pb::{
     etcdserverpb::{AuthenticateRequest, AuthenticateResponse, LeaseKeepAliveRequest},
@@ -87,26 +88,6 @@ struct Shared {
     members: Members,
     /// The auth token, locked while authenticating. `Some(None)` means that authentication is disabled.
     token: Mutex<Option<Option<HeaderValue>>>,
-}
-
-/// A guard that makes the client fail over if an attempt is cancelled while the member is silent. Keepalive pings are
-/// not enough, because applications typically give up long before a ping detects a hung member.
-struct PendingAttempt<'a> {
-    members: &'a Members,
-    connection: &'a Arc<Connection>,
-    /// The attempt's start time and the value of [`Connection::receive_count`] at that time. `None` once it has completed.
-    start_state: Option<(Instant, u64)>,
-}
-
-impl Drop for PendingAttempt<'_> {
-    fn drop(&mut self) {
-        if let Some((started, receive_count)) = self.start_state
-            && started.elapsed() >= FAILOVER_IDLE_TIME
-            && receive_count == self.connection.receive_count()
-        {
-            self.members.abandon(self.connection);
-        }
-    }
 }
 
 /// The type of RPC, which determines what an attempt sends and waits for.
@@ -391,11 +372,16 @@ impl Client {
         }
         let slot = members.reserve_stream(config).await?;
         let connection = Arc::clone(&slot.connection);
-        let mut pending = PendingAttempt {
-            members,
-            connection: &connection,
-            start_state: Some((Instant::now(), connection.receive_count())),
-        };
+        // Fail over if the attempt is canceled while the member is silent. Keepalive pings are not enough, because
+        // applications typically give up long before a ping detects a hung member.
+        let start_state = (Instant::now(), connection.receive_count());
+        let pending = DropGuard::new(start_state, |(started, receive_count)| {
+            if started.elapsed() >= FAILOVER_IDLE_TIME
+                && receive_count == connection.receive_count()
+            {
+                members.abandon(&connection);
+            }
+        });
         let round_trip = async {
             // etcd's gRPC proxy cancels a keep-alive stream as soon as the client half-closes it.
             let is_renewal = path == LeaseKeepAliveRequest::PATH;
@@ -433,10 +419,13 @@ impl Client {
         };
         let limit = self.attempt_timeout;
         let outcome = timeout(limit, round_trip).await;
-        pending.start_state = None;
+        DropGuard::dismiss(pending);
         let outcome = outcome.unwrap_or_else(|_| {
             members.abandon(&connection);
-            Err(Error::Broken(format!("no answer within {limit:?}")))
+            Err(Error::Broken(format!(
+                "no answer within {}",
+                duration::format(limit)
+            )))
         });
         outcome.inspect_err(|error| self.fail_over_on_error(&connection, error))
     }

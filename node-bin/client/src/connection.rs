@@ -18,6 +18,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use go_fmt::duration;
 use h2::{
     Ping, PingPong, Reason, SendStream,
     client::{Builder, ResponseFuture, SendRequest},
@@ -88,7 +89,8 @@ impl Connection {
     ) -> Result<Connection> {
         let limit = config.dial_timeout;
         let result = timeout(limit, Connection::handshake(connector, url, config)).await;
-        let result = result.unwrap_or_else(|_| Err(format!("no answer within {limit:?}")));
+        let result =
+            result.unwrap_or_else(|_| Err(format!("no answer within {}", duration::format(limit))));
         result.map_err(|reason| Error::Connect {
             endpoint: url.as_str().into(),
             reason,
@@ -153,7 +155,7 @@ impl Connection {
             let reason = tokio::select! {
                 (reason, _) = &mut closed => reason,
                 () = run_keepalive(pings, &driver_state, interval, pong_timeout) => {
-                    format!("no answer to a ping within {pong_timeout:?}")
+                    format!("no answer to a ping within {}", duration::format(pong_timeout))
                 }
             };
             driver_state.close_reason.get_or_init(|| reason);

@@ -273,7 +273,7 @@ impl Contender {
             &self.leader_key,
             value.into(),
         ));
-        txn.await?.succeeded.then_some(()).ok_or(Error::Expired)
+        txn.await?.succeeded.ok_or(Error::Expired)
     }
 
     /// Releases the lock, resigns leadership, or leaves the queue. If this fails or is cancelled after it has started,

@@ -31,7 +31,7 @@ pub fn parse(endpoint: &str, is_secure: bool) -> Result<PeerUrl, UrlError> {
     if let Some((scheme, path)) = endpoint.split_once(':')
         && let scheme @ ("unix" | "unixs") = scheme.to_ascii_lowercase().as_str()
     {
-        let path = path.strip_prefix("//").unwrap_or(path);
+        let path = path.trim_prefix("//");
         return Ok(PeerUrl::of_socket(path.as_ref(), scheme == "unixs"));
     }
     let default_scheme = if is_secure { "https" } else { "http" };

@@ -218,6 +218,8 @@ impl Keys for TxnResponse {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -226,13 +228,13 @@ mod tests {
             |prefix: &'static str, path| Namespace(prefix.into()).request(path, Bytes::new());
         assert!(rewrite_request("", "/etcdserverpb.KV/Scan").is_ok());
         assert!(rewrite_request("n/", "/etcdserverpb.KV/Compact").is_ok());
-        assert!(matches!(
+        assert_matches!(
             rewrite_request("n/", "/etcdserverpb.KV/Scan"),
             Err(Error::Status {
                 code: Code::Unimplemented,
                 ..
             })
-        ));
+        );
     }
 
     #[test]

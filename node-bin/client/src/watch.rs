@@ -15,6 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{FutureExt, Stream, future::OptionFuture};
+use go_fmt::grpc_code_name;
 use kvstore_pb::{
     etcdserverpb::{
         RangeRequest, ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest,
@@ -424,8 +425,12 @@ fn cancel_error(canceled: &WatchResponse) -> Error {
         (0, reason) => {
             // The response has no field for the status code, but members format the reason the way grpc-go prints a
             // status.
-            let matches_reason =
-                |code: &Code| reason.starts_with(&format!("rpc error: code = {code:?} "));
+            let matches_reason = |&code: &Code| {
+                reason.starts_with(&format!(
+                    "rpc error: code = {} ",
+                    grpc_code_name(code.into())
+                ))
+            };
             let rejection_codes = [
                 Code::PermissionDenied,
                 Code::Unauthenticated,

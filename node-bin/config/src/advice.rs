@@ -4,6 +4,8 @@
 
 use std::fmt::Display;
 
+use go_fmt::quoted;
+
 use super::{
     features::parse_bool,
     flags::{Effect, Flag},
@@ -31,7 +33,7 @@ const MIN_SIMILARITY: f64 = 0.85;
 /// Formats `reason`, which explains why a value was rejected, and appends a hint about valid values.
 pub(crate) fn explain(flag: &Flag, text: &str, reason: &impl Display) -> String {
     match correction(flag, text) {
-        Some(suggestion) => format!("{reason}; did you mean {suggestion:?}?"),
+        Some(suggestion) => format!("{reason}; did you mean {}?", quoted(&suggestion)),
         None => match expected(flag) {
             "" => reason.to_string(),
             expected => format!("{reason}; it must be {expected}"),

@@ -1,6 +1,8 @@
 //! Parses `--auth-token`, which selects the token type and the JWT options, for example
 //! `jwt,sign-method=RS256,priv-key=key.pem` (etcd: server/auth/store.go, `decomposeOpts`).
 
+use go_fmt::quoted;
+
 /// The type of token issued to users when they authenticate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AuthToken {
@@ -25,7 +27,7 @@ impl AuthToken {
             let (name, value) = part
                 .split_once('=')
                 .filter(|(_, value)| !value.contains('='))
-                .ok_or_else(|| format!("{part:?} does not have the form name=value"))?;
+                .ok_or_else(|| format!("{} does not have the form name=value", quoted(part)))?;
             if options.iter().any(|(existing, _)| existing == name) {
                 return Err(format!("{name} is set twice"));
             }
@@ -35,7 +37,7 @@ impl AuthToken {
             "simple" => Ok(AuthToken::Simple),
             "jwt" => Ok(AuthToken::Jwt(options)),
             "" => Ok(AuthToken::None),
-            _ => Err(format!("unknown token type {kind:?}")),
+            _ => Err(format!("unknown token type {}", quoted(kind))),
         }
     }
 }

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use go_fmt::quoted;
 use kvstore::membership::Member;
 use transport_core::{ClusterId, MemberId};
 
@@ -21,9 +22,8 @@ pub enum ClusterError {
     Url(#[from] UrlError),
     /// This member is not in the list.
     #[error(
-        "couldn't find local name {0:?} in the initial cluster configuration; --initial-cluster must list this member \
-         by its --name"
-    )]
+        "couldn't find local name {} in the initial cluster configuration; --initial-cluster must list this member \
+         by its --name", quoted(.0))]
     LocalMissing(String),
     /// The list contains a URL for this member that the member does not advertise.
     #[error(

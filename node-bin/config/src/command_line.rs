@@ -3,6 +3,8 @@
 //!
 //! Invariant: each error message starts with Go's message and ends with a hint on how to fix the error.
 
+use go_fmt::quoted;
+
 use super::{
     LoadError::{self, Usage},
     advice,
@@ -35,7 +37,7 @@ pub(crate) fn parse(args: &[String]) -> Result<CommandLine, LoadError> {
             line.before_stray = previous.cloned();
             break;
         };
-        let body = body.strip_prefix('-').unwrap_or(body);
+        let body = body.trim_prefix('-');
         if body.is_empty() {
             line.stray = args.next().cloned();
             break;
@@ -75,7 +77,8 @@ pub(crate) fn parse(args: &[String]) -> Result<CommandLine, LoadError> {
                 advice::explain(flag, text, &reason)
             };
             Usage(format!(
-                "invalid {value_kind} {text:?} {preposition} -{name}: {reason}"
+                "invalid {value_kind} {} {preposition} -{name}: {reason}",
+                quoted(text)
             ))
         })?;
         line.settings.insert(flag, value);

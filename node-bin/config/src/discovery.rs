@@ -6,6 +6,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use go_fmt::quoted;
 use transport_http::tls::TlsSettings;
 
 use super::{LoadError, invalid, settings::Settings, table::NO_V2};
@@ -120,7 +121,8 @@ fn discovery(settings: &Settings, flag: &'static str) -> Result<Discovery, LoadE
                 "" => None,
                 text => Some(text.parse().map_err(|_| {
                     LoadError::Invalid(format!(
-                        "--discovery-srv-server {text:?} must be address:port, such as 127.0.0.1:53"
+                        "--discovery-srv-server {} must be address:port, such as 127.0.0.1:53",
+                        quoted(text)
                     ))
                 })?),
             };

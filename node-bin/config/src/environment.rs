@@ -3,6 +3,8 @@
 //!
 //! Invariant: specifying a setting both as a flag and as a variable is an error. Neither silently takes precedence.
 
+use go_fmt::quoted;
+
 use super::{
     LoadError, advice,
     flags::ENV_PREFIX,
@@ -55,7 +57,10 @@ pub(crate) fn apply(
             }
             Err(reason) => {
                 let reason = advice::explain(flag, text, &reason);
-                first_error.get_or_insert(format!("invalid value {text:?} for {name}: {reason}"));
+                first_error.get_or_insert(format!(
+                    "invalid value {} for {name}: {reason}",
+                    quoted(text)
+                ));
             }
         }
     }

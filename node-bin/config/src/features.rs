@@ -4,6 +4,8 @@
 
 use std::{collections::BTreeMap, fmt};
 
+use go_fmt::quoted;
+
 /// Metric label for the stage of features that are disabled by default.
 const ALPHA: &str = "ALPHA";
 /// Metric label for the stage of features that are enabled by default.
@@ -81,7 +83,10 @@ impl FeatureGates {
             let name = name.trim();
             let value = value.trim();
             let Some(enabled) = parse_bool(value) else {
-                let reason = format!("strconv.ParseBool: parsing {value:?}: invalid syntax");
+                let reason = format!(
+                    "strconv.ParseBool: parsing {}: invalid syntax",
+                    quoted(value)
+                );
                 return Err(format!("invalid value of {name}={value}, err: {reason}"));
             };
             let mut newer_gates = ETCD_3_7_GATES.into_iter();

@@ -2,6 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
+use go_fmt::quoted;
 use kvstore::membership::Member;
 use transport_core::ClusterId;
 use transport_http::tls::TlsSettings;
@@ -86,8 +87,9 @@ pub(super) fn read(
     let cluster_id = cluster_id(text);
     if cluster_id.is_none() && !text.is_empty() {
         return invalid(format!(
-            "--self-heal-cluster-id {text:?} is not a cluster ID; use cluster-id from a member's log, or cluster_id \
-             from `etcdctl endpoint status -w json`"
+            "--self-heal-cluster-id {} is not a cluster ID; use cluster-id from a member's log, or cluster_id \
+             from `etcdctl endpoint status -w json`",
+            quoted(text)
         ));
     }
     let is_auto_tls = client_tls.auto;

@@ -23,7 +23,7 @@ pub(crate) fn size_with_kilo(text: &str, kilo: u64) -> Option<u64> {
     let unit = text.trim_start_matches(|letter: char| letter.is_ascii_digit() || letter == '.');
     let number = &text[..text.len() - unit.len()];
     let unit = unit.trim_start();
-    let factor = match unit.strip_suffix('b').unwrap_or(unit).as_bytes() {
+    let factor = match unit.trim_suffix('b').as_bytes() {
         // `1.000` means one thousand in many locales, and a byte count cannot be fractional.
         [] if number.contains('.') => return None,
         [] => 1,

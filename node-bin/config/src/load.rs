@@ -1,5 +1,7 @@
 //! Builds a [`Config`] from the command line, the environment or a configuration file.
 
+use go_fmt::quoted;
+
 use super::{
     ClusterState, Config, LoadError, Note, Url, advice, command_line, environment, file, help,
     invalid, settings::Settings, table::flags, validate,
@@ -29,7 +31,8 @@ pub fn load(
     if let Some(stray) = &line.stray {
         let advice = advice::stray_arg_hint(stray, line.before_stray.as_deref());
         return Err(LoadError::Invalid(format!(
-            "{stray:?} is not a valid flag{advice}"
+            "{} is not a valid flag{advice}",
+            quoted(stray)
         )));
     }
     let mut settings = line.settings;

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use go_fmt::quoted;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -22,7 +23,8 @@ pub(super) fn read(settings: &Settings, notes: &mut Vec<Note>) -> Result<LogConf
         "capnslog" => return invalid("--logger=capnslog is removed in v3.5; remove the flag"),
         other => {
             return invalid(format!(
-                "unknown logger option {other:?}; --logger must be \"zap\""
+                "unknown logger option {}; --logger must be \"zap\"",
+                quoted(other)
             ));
         }
     }
@@ -47,7 +49,7 @@ pub(super) fn read(settings: &Settings, notes: &mut Vec<Note>) -> Result<LogConf
                 LogOutput::Stderr
             }
             "" => return invalid("--log-outputs must not contain an empty path"),
-            path => LogOutput::File(path.strip_prefix("file://").unwrap_or(path).into()),
+            path => LogOutput::File(path.trim_prefix("file://").into()),
         });
     }
     outputs.dedup();
@@ -80,7 +82,8 @@ pub(super) fn read(settings: &Settings, notes: &mut Vec<Note>) -> Result<LogConf
         "dpanic" | "panic" | "fatal" => LogLevel::Fatal,
         other => {
             let message = format!(
-                "unrecognized level: {other:?}; --log-level must be debug, info, warn, error, panic or fatal"
+                "unrecognized level: {}; --log-level must be debug, info, warn, error, panic or fatal",
+                quoted(other)
             );
             return Err(LoadError::Usage(settings.with_sources(message)));
         }

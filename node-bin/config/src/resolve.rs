@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use go_fmt::quoted;
 use transport_http_net::internal::lookup;
 
 use super::url::Url;
@@ -67,7 +68,7 @@ impl Resolver for SystemResolver {
 pub fn same_urls(a: &[String], b: &[String], resolver: &impl Resolver) -> Result<(), String> {
     if a.len() != b.len() {
         let format_list = |urls: &[String]| {
-            let urls = urls.iter().map(|url| format!("{url:?}"));
+            let urls = urls.iter().map(quoted);
             urls.collect::<Vec<_>>().join(" ")
         };
         return Err(format!(
@@ -92,7 +93,11 @@ pub fn same_urls(a: &[String], b: &[String], resolver: &impl Resolver) -> Result
             .position(|(_, other)| !addresses.is_disjoint(other))
         else {
             let other = b.first().map(|(url, _)| url.as_str()).unwrap_or_default();
-            return Err(format!("resolved urls: {url:?} != {other:?}"));
+            return Err(format!(
+                "resolved urls: {} != {}",
+                quoted(url),
+                quoted(other)
+            ));
         };
         b.swap_remove(index);
     }
@@ -103,7 +108,7 @@ pub fn same_urls(a: &[String], b: &[String], resolver: &impl Resolver) -> Result
 fn resolve_url(text: &str, resolver: &impl Resolver) -> Result<(String, BTreeSet<String>), String> {
     let url: Url = text
         .parse()
-        .map_err(|_| format!("failed to parse string to URL: {text:?}"))?;
+        .map_err(|_| format!("failed to parse string to URL: {}", quoted(text)))?;
     let skips_lookup = url.host_port().is_none_or(|(host, _)| host == "localhost");
     if skips_lookup {
         return Ok((url.to_string(), BTreeSet::from([url.to_string()])));
@@ -137,7 +142,7 @@ fn resolve_url(text: &str, resolver: &impl Resolver) -> Result<(String, BTreeSet
                 error = reason,
                 "failed to resolve URL Host; returning"
             );
-            return Err(format!("failed to resolve {text:?} ({reason})"));
+            return Err(format!("failed to resolve {} ({reason})", quoted(text)));
         }
     }
 }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use go_fmt::quoted;
+
 use super::{LoadError, duration, invalid, lenient, settings::Settings};
 
 /// Maximum number of prefixes in `--metrics-prefix`. Each one adds four series and a periodic scan.
@@ -43,7 +45,8 @@ pub(super) fn read(settings: &Settings) -> Result<SpaceConfig, LoadError> {
             Some(retention) => CompactionAtQuota::After(retention),
             None => {
                 return invalid(format!(
-                    "--auto-compaction-at-quota must be auto, off, or a duration such as 10m, not {value:?}"
+                    "--auto-compaction-at-quota must be auto, off, or a duration such as 10m, not {}",
+                    quoted(value)
                 ));
             }
         },
@@ -52,12 +55,13 @@ pub(super) fn read(settings: &Settings) -> Result<SpaceConfig, LoadError> {
     for entry in settings.list("quota-prefix") {
         let Some((prefix, bytes)) = parse_limit(&entry) else {
             return invalid(format!(
-                "invalid --quota-prefix {entry:?}: expected a comma-separated list of PREFIX=SIZE, such as \
-                 /registry/events/=500MB"
+                "invalid --quota-prefix {}: expected a comma-separated list of PREFIX=SIZE, such as \
+                 /registry/events/=500MB",
+                quoted(&entry)
             ));
         };
         if prefixes.iter().any(|(known, _)| known == prefix) {
-            return invalid(format!("--quota-prefix names {prefix:?} twice"));
+            return invalid(format!("--quota-prefix names {} twice", quoted(prefix)));
         }
         prefixes.push((prefix.into(), bytes));
     }

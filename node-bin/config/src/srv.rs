@@ -6,6 +6,7 @@
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
+use go_fmt::{quoted, quoted_list};
 use node_go::url;
 use transport_http_net::internal::Dns;
 
@@ -30,9 +31,8 @@ pub enum SrvError {
     Lookup(String),
     /// No record resolves to this member.
     #[error(
-        "error setting up initial cluster: cannot find local etcd member {name:?} in SRV records {found}; one of them \
-         must resolve to an address in --initial-advertise-peer-urls={advertised}{reason}"
-    )]
+        "error setting up initial cluster: cannot find local etcd member {} in SRV records {found}; one of them \
+         must resolve to an address in --initial-advertise-peer-urls={advertised}{reason}", quoted(.name))]
     LocalMissing {
         /// The name of this member.
         name: String,
@@ -72,7 +72,7 @@ pub async fn lookup(dns: &DnsDiscovery, services: Services) -> Result<Vec<Url>, 
             service_scheme = scheme,
             service_name = format!("{service}{suffix}"),
             discovery_srv = dns.domain,
-            found_cluster = ?url::strings(&service_urls),
+            found_cluster = %quoted_list(url::strings(&service_urls)),
             error,
             "get cluster for {service} SRV"
         );

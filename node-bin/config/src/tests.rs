@@ -1,5 +1,7 @@
 //! Tests that load complete command lines and check the resulting values and notes.
 
+use std::assert_matches;
+
 use super::*;
 
 mod errors;
@@ -299,11 +301,9 @@ fn a_file_replaces_flags_and_environment() {
 #[test]
 fn version_and_help_are_printed() {
     for command_line in ["--version", "--help", "-h"] {
-        assert!(
-            matches!(
-                load_args(command_line, &[("ETCD_NAME", "x")], &mut Vec::new()),
-                Ok(Outcome::Print(_))
-            ),
+        assert_matches!(
+            load_args(command_line, &[("ETCD_NAME", "x")], &mut Vec::new()),
+            Ok(Outcome::Print(_)),
             "{command_line}"
         );
     }

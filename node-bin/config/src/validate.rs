@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use go_fmt::quoted;
 use kvstore::auth::password;
 use transport_http::net::PeerUrl;
 
@@ -212,7 +213,8 @@ fn cluster_state(settings: &Settings) -> Result<ClusterState, LoadError> {
         "" | "new" => Ok(ClusterState::New),
         "existing" => Ok(ClusterState::Existing),
         other => invalid(format!(
-            "unexpected clusterState {other:?}; --initial-cluster-state must be \"new\" or \"existing\""
+            "unexpected clusterState {}; --initial-cluster-state must be \"new\" or \"existing\"",
+            quoted(other)
         )),
     }
 }
@@ -290,7 +292,8 @@ fn check_advertised(flag: &str, urls: &[Url]) -> Result<(), LoadError> {
             Some(("", _)) => {
                 let joined = url::strings(urls).join(",");
                 return invalid(format!(
-                    "--{flag} {joined:?} must be \"host:port\" (unexpected empty host ({url}))"
+                    "--{flag} {} must be \"host:port\" (unexpected empty host ({url}))",
+                    quoted(&joined)
                 ));
             }
             Some(_) => {}
@@ -332,7 +335,8 @@ fn auto_compaction(settings: &Settings) -> Result<AutoCompaction, LoadError> {
         "" => return invalid("undefined auto-compaction-mode"),
         other => {
             return invalid(format!(
-                "unknown auto-compaction-mode {other:?}; --auto-compaction-mode must be \"periodic\" or \"revision\""
+                "unknown auto-compaction-mode {}; --auto-compaction-mode must be \"periodic\" or \"revision\"",
+                quoted(other)
             ));
         }
     };
@@ -348,8 +352,9 @@ fn auto_compaction(settings: &Settings) -> Result<AutoCompaction, LoadError> {
         Some(period) if is_periodic => Ok(AutoCompaction::Periodic(period)),
         Some(revisions) => Ok(AutoCompaction::Revisions(revisions.as_nanos() as u64)),
         None => invalid(format!(
-            "error parsing CompactionRetention: time: invalid duration {text:?}; --auto-compaction-retention must be \
-             a number, or a duration such as 8h"
+            "error parsing CompactionRetention: time: invalid duration {}; --auto-compaction-retention must be \
+             a number, or a duration such as 8h",
+            quoted(text)
         )),
     }
 }

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use go_fmt::quoted;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -91,13 +92,13 @@ pub(crate) enum ValueError {
     Syntax,
     #[error("value out of range")]
     Range,
-    #[error("strconv.ParseUint: parsing {0:?}: {1}")]
+    #[error("strconv.ParseUint: parsing {}: {}", quoted(.0), .1)]
     Uint32(String, &'static str),
     #[error(transparent)]
     Url(url::UrlError),
     #[error("invalid value")]
     Choice,
-    #[error("invalid value {0:?}")]
+    #[error("invalid value {}", quoted(.0))]
     Word(String),
     #[error("{0}")]
     Gates(String),
@@ -175,7 +176,7 @@ fn parse_uint(text: &str, max: u64) -> Result<u64, ValueError> {
 fn parse_int(text: &str) -> Result<i64, ValueError> {
     let (sign, digits) = match text.strip_prefix('-') {
         Some(digits) => (-1, digits),
-        None => (1, text.strip_prefix('+').unwrap_or(text)),
+        None => (1, text.trim_prefix('+')),
     };
     let number = sign * i128::from(parse_uint(digits, u64::MAX)?);
     i64::try_from(number).map_err(|_| Range)

@@ -84,8 +84,8 @@ pub(crate) fn build_with_commit() -> String {
     }
 }
 
-/// The minimum supported Rust version, shown by `--version`.
-pub const COMPILER: &str = env!("CARGO_PKG_RUST_VERSION");
+/// The version of the Rust compiler that built the server.
+pub const COMPILER: &str = env!("NODE_BIN_COMPILER");
 
 /// Returns Go's name for the target architecture.
 pub fn go_arch() -> &'static str {
@@ -100,6 +100,14 @@ pub fn go_arch() -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_compiler_version_is_that_of_rustc() {
+        let rustc = std::env::var_os("RUSTC").unwrap_or("rustc".into());
+        let output = std::process::Command::new(rustc).arg("--version").output();
+        let line = String::from_utf8(output.unwrap().stdout).unwrap();
+        assert_eq!(line.split_whitespace().nth(1), Some(COMPILER));
+    }
 
     #[test]
     fn major_minor_omits_the_patch_version() {

@@ -6,6 +6,7 @@
 
 use std::collections::HashMap;
 
+use go_fmt::quoted;
 use saphyr_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
 use serde_json::{Map, Number, Value};
 
@@ -100,19 +101,10 @@ fn unusual_space((number, line): (usize, &str)) -> Option<YamlWarning> {
 
 /// Decodes the file. Some Windows editors save UTF-16 with a byte order mark.
 fn decode_text(bytes: &[u8]) -> Result<String, YamlError> {
-    let decode_unit = match bytes {
-        [0xff, 0xfe, ..] => Some(u16::from_le_bytes as fn([u8; 2]) -> u16),
-        [0xfe, 0xff, ..] => Some(u16::from_be_bytes as fn([u8; 2]) -> u16),
-        _ => None,
-    };
-    let text = match decode_unit {
-        Some(decode_unit) => {
-            let (pairs, rest) = bytes[2..].as_chunks();
-            let units: Vec<u16> = pairs.iter().map(|pair| decode_unit(*pair)).collect();
-            let text = String::from_utf16(&units).ok().filter(|_| rest.is_empty());
-            text.ok_or(YamlError::Utf16)?
-        }
-        None => {
+    let text = match bytes {
+        [0xff, 0xfe, text @ ..] => String::from_utf16le(text).map_err(|_| YamlError::Utf16)?,
+        [0xfe, 0xff, text @ ..] => String::from_utf16be(text).map_err(|_| YamlError::Utf16)?,
+        _ => {
             let text = String::from_utf8(bytes.to_vec());
             text.map_err(|error| {
                 let valid = &bytes[..error.utf8_error().valid_up_to()];
@@ -125,25 +117,8 @@ fn decode_text(bytes: &[u8]) -> Result<String, YamlError> {
         |line: &str| !line.contains(|c: char| c.is_control() && !"\t\r\n\u{85}".contains(c));
     match text.lines().position(|line| !is_text(line)) {
         Some(line) => Err(syntax_error(line + 1, "control characters are not allowed")),
-        None => Ok(text
-            .split_inclusive('\n')
-            .map(replace_tab_after_key)
-            .collect()),
+        None => Ok(text),
     }
-}
-
-/// Replaces tabs between a key and its value. etcd's YAML library accepts them, but the parser used here does not.
-fn replace_tab_after_key(line: &str) -> String {
-    match line.split_once(":\t") {
-        Some((key, value)) if key.trim_start().bytes().all(is_key_byte) => {
-            format!("{key}: {}", value.trim_start_matches('\t'))
-        }
-        _ => line.to_owned(),
-    }
-}
-
-fn is_key_byte(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || b"-_'\"".contains(&byte)
 }
 
 struct Reader<'a> {
@@ -229,7 +204,7 @@ impl<'a> Reader<'a> {
                         let name = &tag.suffix;
                         Err(syntax_error(
                             self.line,
-                            format!("{text:?} is not of type {name}"),
+                            format!("{} is not of type {name}", quoted(text)),
                         ))
                     }
                     value => Ok(value),

@@ -317,13 +317,8 @@ async fn parse_response<T: Send + 'static>(
 /// Checks that the expected member responded. A URL such as `http://localhost:2379` can lead to a different member than
 /// the one that advertised it.
 fn check_id(url: &str, reading: &Reading, id: &str) -> Result<(), Failure> {
-    match reading.id.as_deref() == Some(id) {
-        true => Ok(()),
-        false => Err(Failure::new(
-            None,
-            format!("a different member responds at {url}"),
-        )),
-    }
+    (reading.id.as_deref() == Some(id))
+        .ok_or_else(|| Failure::new(None, format!("a different member responds at {url}")))
 }
 
 async fn new_client(tls: Option<TlsSettings>) -> Result<Client, String> {

@@ -171,6 +171,8 @@ fn comma_separated(items: impl IntoIterator<Item = impl Display>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use node_go::url;
 
     use super::*;
@@ -216,7 +218,7 @@ mod tests {
     #[tokio::test]
     async fn an_embedded_member_rejects_self_heal() {
         let error = Member::builder().flag("--self-heal").start().await.err();
-        assert!(matches!(error, Some(EmbedError::Config(_))));
+        assert_matches!(error, Some(EmbedError::Config(_)));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Tests of the features that let other programs use an embedded member in their own tests.
 
-use std::{path::Path, time::Duration};
+use std::{assert_matches, path::Path, time::Duration};
 
 use node_client::{Client, Config};
 use node_embed::{
@@ -102,7 +102,7 @@ async fn peer_port_0_is_rejected_in_a_larger_cluster() {
             .initial_cluster([("a", fixed_url), ("b", ANY_PORT)]),
     ] {
         let error = builder.start().await.unwrap_err();
-        assert!(matches!(error, EmbedError::Config(_)), "{error}");
+        assert_matches!(error, EmbedError::Config(_), "{error}");
         assert!(
             error.to_string().contains("need fixed peer ports"),
             "{error}"

@@ -11,6 +11,7 @@ mod terms;
 
 use std::{collections::BTreeMap, env, sync::LazyLock, thread, time::Duration};
 
+use go_fmt::quoted;
 use http::{Method, StatusCode};
 use parking_lot::{Condvar, Mutex};
 use transport_core::failpoint;
@@ -81,11 +82,11 @@ pub enum FailpointError {
 /// An error from setting a failpoint.
 #[derive(Debug, thiserror::Error)]
 enum SetError {
-    #[error("there is no failpoint {0:?}")]
+    #[error("there is no failpoint {}", quoted(.0))]
     Unknown(String),
-    #[error("{0} has invalid terms: {1:?}")]
+    #[error("{} has invalid terms: {}", .0, quoted(.1))]
     InvalidTerms(String, String),
-    #[error("{0:?} has no terms")]
+    #[error("{} has no terms", quoted(.0))]
     NoTerms(String),
     #[error("{0} is off")]
     Off(String),
@@ -206,7 +207,7 @@ impl Failpoints {
 
     /// Handles an HTTP request (gofail: runtime/http.go).
     fn handle_request(&self, method: &Method, path: &str, body: &str) -> (StatusCode, String) {
-        let name = path.strip_prefix('/').unwrap_or(path);
+        let name = path.trim_prefix('/');
         let bad_request = |error: SetError| (StatusCode::BAD_REQUEST, format!("{error}\n"));
         let no_content = |()| (StatusCode::NO_CONTENT, String::new());
         match *method {

@@ -2,7 +2,6 @@
 //! failpoints block every other thread.
 
 use std::{
-    convert::Infallible,
     io,
     net::TcpListener,
     sync::OnceLock,
@@ -70,7 +69,7 @@ impl Drop for Listener {
     }
 }
 
-async fn accept(listener: TcpListener, failpoints: &'static Failpoints) -> io::Result<Infallible> {
+async fn accept(listener: TcpListener, failpoints: &'static Failpoints) -> io::Result<!> {
     let listener = tokio::net::TcpListener::from_std(listener)?;
     let mut connections = JoinSet::new();
     loop {
@@ -104,7 +103,7 @@ async fn serve(stream: TcpStream, failpoints: &'static Failpoints) {
 async fn respond(
     request: Request<Incoming>,
     failpoints: &Failpoints,
-) -> Result<Response<Full<Bytes>>, Infallible> {
+) -> Result<Response<Full<Bytes>>, !> {
     let (head, body) = request.into_parts();
     let Ok(body) = Limited::new(body, BODY_MAX).collect().await else {
         return Ok(error(

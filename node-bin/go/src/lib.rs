@@ -11,8 +11,9 @@
 
 #![forbid(unsafe_code)]
 
-pub mod duration;
 pub mod http;
 #[doc(hidden)]
 pub mod list;
 pub mod url;
+
+pub use go_fmt::duration;

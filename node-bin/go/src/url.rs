@@ -5,6 +5,8 @@
 
 use std::{fmt, str::FromStr};
 
+use go_fmt::quoted;
+
 /// A URL, stored and sorted as its string form, as in etcd.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Url(String);
@@ -13,7 +15,7 @@ pub struct Url(String);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UrlError {
     /// The input is not a URL.
-    #[error("parse {text:?}: {reason}")]
+    #[error("parse {}: {reason}", quoted(.text))]
     Syntax {
         /// The input.
         text: String,
@@ -45,7 +47,7 @@ impl Url {
     /// Returns the `host:port` to dial or listen on, or the path of a Unix socket.
     pub fn address(&self) -> &str {
         let (_, address) = self.0.split_once(':').unwrap_or_default();
-        address.strip_prefix("//").unwrap_or(address)
+        address.trim_prefix("//")
     }
 
     /// Whether the connection is encrypted.

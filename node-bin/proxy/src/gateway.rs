@@ -15,6 +15,7 @@ use std::{
 };
 
 use clap::Args;
+use go_fmt::{quoted, quoted_list};
 use node_api::client_port::tune;
 use node_go::{duration, list, url::unescape_zone};
 use node_host::listen::listen_on;
@@ -61,8 +62,9 @@ impl Gateway {
         let mut members = Vec::new();
         let endpoints = node_client::endpoint::split(&list::items(&self.endpoints));
         for endpoint in &endpoints {
-            let address = parse_address(endpoint)
-                .ok_or_else(|| ProxyError::Flag(format!("error parsing endpoint {endpoint:?}")))?;
+            let address = parse_address(endpoint).ok_or_else(|| {
+                ProxyError::Flag(format!("error parsing endpoint {}", quoted(endpoint)))
+            })?;
             if address == self.listen_addr {
                 let message = format!("the endpoint {endpoint} is the gateway itself");
                 return Err(ProxyError::Flag(message));
@@ -73,7 +75,7 @@ impl Gateway {
             });
         }
         let listener = listen_on(&self.listen_addr)?;
-        tracing::info!(?endpoints, "ready to proxy client requests");
+        tracing::info!(endpoints = %quoted_list(&endpoints), "ready to proxy client requests");
         notify_ready();
         let members = Arc::new(Members {
             members,
@@ -158,7 +160,10 @@ impl Members {
                 }
                 Err(error) => {
                     *member.failed_at.lock() = Some(Instant::now());
-                    tracing::warn!(address, interval = ?self.retry_delay, %error, "deactivated endpoint");
+                    tracing::warn!(
+                        address, interval = %duration::format(self.retry_delay), %error,
+                        "deactivated endpoint"
+                    );
                 }
             }
         }

@@ -20,6 +20,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
+use go_fmt::quoted_path;
 use tracing_subscriber::{layer::SubscriberExt, registry};
 
 pub use self::config_notes::{announce, log_note, report, warn_about_config_file};
@@ -38,7 +39,7 @@ static QUEUES: OnceLock<Vec<Arc<Queue>>> = OnceLock::new();
 #[derive(Debug, thiserror::Error)]
 pub enum InitError {
     /// A log file cannot be opened.
-    #[error("couldn't open sink {path:?}: {source}")]
+    #[error("couldn't open sink {}: {source}", quoted_path(.path))]
     Open {
         /// The file.
         path: std::path::PathBuf,

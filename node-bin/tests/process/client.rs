@@ -1,6 +1,7 @@
 //! Tests of `node-client` against members that hang, exit, or have no leader.
 
 use std::{
+    assert_matches,
     net::TcpListener,
     sync::{
         Arc,
@@ -120,7 +121,7 @@ async fn requests_and_renewals_fail_over_from_a_hung_member() {
         .with_timeout(Duration::from_secs(2))
         .get("k")
         .await;
-    assert!(matches!(result, Err(Error::Timeout(_))), "{result:?}");
+    assert_matches!(result, Err(Error::Timeout(_)));
     let retry_client = timeout_client.with_timeout(Duration::from_secs(9));
     retry_client.get("k").await.unwrap();
     assert_eq!(next_events(&mut expiry).await, ["unrenewed="]);
@@ -193,7 +194,7 @@ async fn after_a_lost_response_a_read_is_retried_but_a_write_is_not() {
     let client = client([relay.port]);
     client.put("k", "1").await.unwrap();
     drop_response.store(true, SeqCst);
-    assert!(matches!(client.put("k", "2").await, Err(Error::Broken(_))));
+    assert_matches!(client.put("k", "2").await, Err(Error::Broken(_)));
     assert_eq!(client.get("k").await.unwrap().unwrap().version, 2);
     drop_response.store(true, SeqCst);
     assert_eq!(client.get("k").await.unwrap().unwrap().value, "2");
@@ -218,7 +219,7 @@ async fn a_login_and_a_watch_survive_enabling_auth_and_a_restart() {
     assert_eq!(next_events(&mut watch).await, ["k=2"]);
     config.user = Some(User::new("root", "wrong"));
     let result = Client::new(config).unwrap().get("k").await;
-    assert!(matches!(result, Err(Error::Login(_))));
+    assert_matches!(result, Err(Error::Login(_)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -257,7 +258,7 @@ async fn election_candidates_win_in_order_and_detect_lost_leadership() {
     assert_eq!(winner().await, "second");
     client.delete(second.key().key.clone()).await.unwrap();
     timeout(WAIT_TIMEOUT, second.lost()).await.unwrap();
-    assert!(matches!(second.proclaim("late").await, Err(Error::Expired)));
+    assert_matches!(second.proclaim("late").await, Err(Error::Expired));
     second.leave().await.unwrap();
 }
 

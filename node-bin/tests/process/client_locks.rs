@@ -1,7 +1,9 @@
 //! Tests of `node-client` locks and elections under failures. The leases outlive the tests, and are not renewed during
 //! them.
 
-use std::{future::poll_fn, pin::pin, sync::atomic::Ordering::SeqCst, time::Duration};
+use std::{
+    assert_matches, future::poll_fn, pin::pin, sync::atomic::Ordering::SeqCst, time::Duration,
+};
 
 use futures_util::FutureExt;
 use kvstore::pb::etcdserverpb::{
@@ -114,7 +116,7 @@ async fn a_lock_is_acquired_only_once_if_a_response_is_lost() {
         let lock = result.await.unwrap().unwrap();
         drop_response.store(false, SeqCst);
         let queue = direct_client.get_prefix("l/").await.unwrap();
-        assert!(matches!(&queue[..], [only] if only.key == lock.key().key));
+        assert_matches!(&queue[..], [only] if only.key == lock.key().key);
         lock.leave().await.unwrap();
         if polls <= step {
             break;
@@ -159,7 +161,7 @@ async fn any_key_under_the_prefix_blocks_a_lock_and_deleting_a_waiter_key_fails_
     assert_pending(&mut acquisition).await;
     client.delete(waiter.key().key.clone()).await.unwrap();
     let result = timeout(WAIT_TIMEOUT, acquisition).await.unwrap();
-    assert!(matches!(result, Err(Error::Expired)), "{result:?}");
+    assert_matches!(result, Err(Error::Expired));
 }
 
 #[tokio::test]

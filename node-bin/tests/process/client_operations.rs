@@ -1,5 +1,7 @@
 //! Tests of common `node-client` operations, and of watches that cannot continue.
 
+use std::assert_matches;
+
 use futures_util::{StreamExt, TryStreamExt};
 use kvstore::pb::mvccpb::KeyValue;
 use node_client::{Client, Code, Error, Watch};
@@ -54,13 +56,13 @@ async fn a_rejected_watch_fails_with_the_cause() {
     ] {
         assert!(error.to_string().ends_with("permission denied"), "{error}");
         assert!(!error.is_transient() && !error.is_compacted());
-        assert!(matches!(
+        assert_matches!(
             error,
             Error::Status {
                 code: Code::PermissionDenied,
                 ..
             }
-        ));
+        );
     }
     let debug_output = format!("{nobody:?}");
     assert!(
@@ -85,10 +87,7 @@ async fn a_compacted_watch_fails_with_the_cause() {
 
     let responses = watch_from_first_revision(&client).collect::<Vec<_>>();
     let responses = timeout(WAIT_TIMEOUT, responses).await.unwrap();
-    assert!(
-        matches!(&responses[..], [Err(error)] if error.is_compacted()),
-        "{responses:?}"
-    );
+    assert_matches!(&responses[..], [Err(error)] if error.is_compacted());
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! Tests of the command line: output, exit codes, and which arguments take effect.
 
-use std::{path::Path, process::Output};
+use std::{assert_matches, path::Path, process::Output};
 
 use serde_json::Value;
 
@@ -197,9 +197,6 @@ fn a_first_start_in_the_default_directory_warns_about_other_data() {
         2
     );
     let paths = overlooked_dirs();
-    assert!(
-        matches!(&paths[..], [only] if only.ends_with("/old.etcd/member")),
-        "{paths:?}"
-    );
+    assert_matches!(&paths[..], [only] if only.ends_with("/old.etcd/member"));
     assert!(overlooked_dirs().is_empty(), "a restart overlooks nothing");
 }

@@ -1,6 +1,6 @@
 //! Property tests: no input makes a parser panic, and printed values can be parsed again.
 
-use std::{convert::Infallible, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, stream};
@@ -107,7 +107,7 @@ proptest! {
         let mut remaining = &bytes[..];
         for chunk_size in chunk_sizes.iter().cycle().take_while(|_| !bytes.is_empty()) {
             let (chunk, after) = remaining.split_at((*chunk_size).min(remaining.len()));
-            chunks.push(Ok::<_, Infallible>(Frame::data(Bytes::copy_from_slice(chunk))));
+            chunks.push(Ok::<_, !>(Frame::data(Bytes::copy_from_slice(chunk))));
             remaining = after;
             if remaining.is_empty() {
                 break;

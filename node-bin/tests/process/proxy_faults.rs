@@ -1,7 +1,7 @@
 //! Tests that a client of `grpc-proxy` sees the same behaviour as a client of a member: with deadlines, with stale
 //! tokens, and without a quorum.
 
-use std::{convert::Infallible, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -57,8 +57,8 @@ async fn spawn_late_rejecting_server() -> u16 {
             ("grpc-status", "9"),
             ("grpc-message", "etcdserver: rpc not supported for learner"),
         ]);
-        let frames = stream::iter([Ok::<_, Infallible>(Frame::<Bytes>::trailers(trailers))]);
-        Ok::<_, Infallible>(Response::new(StreamBody::new(frames.boxed())))
+        let frames = stream::iter([Ok::<_, !>(Frame::<Bytes>::trailers(trailers))]);
+        Ok::<_, !>(Response::new(StreamBody::new(frames.boxed())))
     };
     tokio::spawn(async move {
         while let Ok((io, _)) = listener.accept().await {

@@ -12,7 +12,7 @@ use std::{
 };
 
 use kvstore::{Store, StoreConfig, backend::bolt::BoltBackend, bolt::disk::MemoryDisk};
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use testkit::request;
 
 use self::directory::{Keys, Model, StateSummary};
@@ -142,7 +142,12 @@ fn corrupt(files: &mut Files, model: &Model, rng: &mut SmallRng) -> String {
         "reverted" => {
             let old = &model.db_versions[model.db_versions.len() - 2 - b % 6];
             let probability = [0.05, 0.3, 0.9][a % 3];
-            for (page, old) in bytes.chunks_exact_mut(PAGE).zip(old.chunks_exact(PAGE)) {
+            for (page, old) in bytes
+                .as_chunks_mut::<PAGE>()
+                .0
+                .iter_mut()
+                .zip(old.as_chunks::<PAGE>().0)
+            {
                 if rng.random_bool(probability) {
                     page.copy_from_slice(old);
                 }

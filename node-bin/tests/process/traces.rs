@@ -1,6 +1,6 @@
 //! Traces of a member, received by a small collector.
 
-use std::{collections::BTreeMap, convert::Infallible, sync::mpsc, thread, time::Instant};
+use std::{collections::BTreeMap, sync::mpsc, thread, time::Instant};
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, Response};
@@ -86,8 +86,7 @@ async fn collect(listener: TcpListener, sender: mpsc::Sender<ExportTraceServiceR
     }
 }
 
-type ResponseBody =
-    WithTrailers<Full<Bytes>, std::future::Ready<Option<Result<HeaderMap, Infallible>>>>;
+type ResponseBody = WithTrailers<Full<Bytes>, std::future::Ready<Option<Result<HeaderMap, !>>>>;
 
 async fn handle_export(
     request: Request<Incoming>,

@@ -2,6 +2,7 @@
 //! the same command against a real API server and controller manager.
 
 use std::{
+    assert_matches,
     collections::BTreeMap,
     fs,
     path::Path,
@@ -178,7 +179,7 @@ fn undelete_keeps_new_objects_of_a_recreated_namespace_and_lists_older_deletions
     kubernetes.empty_namespace();
     let notes = kubernetes.undelete("");
     let suffix = format!("--kubernetes-namespace shop --rev {first_revision}");
-    assert!(matches!(suggested_commands(&notes)[..], [only] if only.ends_with(&suffix)));
+    assert_matches!(suggested_commands(&notes)[..], [only] if only.ends_with(&suffix));
 }
 
 #[test]

@@ -11,6 +11,7 @@ use std::{
     io,
 };
 
+use go_fmt::quoted;
 use rmpv::Value;
 
 use crate::codec::{Codec, decode_all, invalid_data};
@@ -62,8 +63,9 @@ pub(crate) fn check<C: Codec>(bytes: &[u8], decoded: &C, dropped: &[String]) -> 
     match find_unknown_field(bytes, decoded, dropped)? {
         None => Ok(()),
         Some(path) => Err(invalid_data(format!(
-            "the field {path:?} is unknown to this version of the application (if you removed the field on purpose, \
-             list it in `dropped_fields`)"
+            "the field {} is unknown to this version of the application (if you removed the field on purpose, \
+             list it in `dropped_fields`)",
+            quoted(&path)
         ))),
     }
 }

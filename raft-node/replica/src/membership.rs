@@ -70,9 +70,9 @@ pub enum Rejection {
     /// After the change, the healthy voters would not form a majority. Lists the voters that are unresponsive or
     /// unhealthy.
     #[error(
-        "the change would lose the quorum, because voters {:?} are unreachable or unhealthy; start, repair or remove \
+        "the change would lose the quorum, because voters [{}] are unreachable or unhealthy; start, repair or remove \
          them first",
-        Vec::from_iter(.0.iter().map(|id| id.0))
+        .0.iter().map(|id| id.0.to_string()).collect::<Vec<_>>().join(", ")
     )]
     NoMajority(Vec<MemberId>),
 }

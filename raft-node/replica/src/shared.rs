@@ -65,13 +65,24 @@ pub(crate) struct Hash {
     pub hash: u64,
 }
 
-/// How this member's state hash compares with those of the other members. The log shows the names of the variants.
+/// How this member's state hash compares with those of the other members.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum HashAgreement {
     /// This member's hash is more common than any other.
     Sound,
     Tied,
     Outvoted,
+}
+
+impl HashAgreement {
+    /// The value of the log field `standing`.
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            HashAgreement::Sound => "Sound",
+            HashAgreement::Tied => "Tied",
+            HashAgreement::Outvoted => "Outvoted",
+        }
+    }
 }
 
 /// A backup request that is waiting for its `Mark::Backup` entry to be applied.

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use raft::{Raft, StateRole, eraftpb};
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 use super::{context::Context, persistence::Persistence};
 use crate::{Fault, Health, log::Log};
@@ -47,7 +47,7 @@ impl Election {
     pub(super) fn new(seed: Option<u64>, ticks: usize) -> Self {
         let rng = match seed {
             Some(seed) => SmallRng::seed_from_u64(seed),
-            None => SmallRng::from_os_rng(),
+            None => rand::make_rng(),
         };
         Election {
             rng,

@@ -5,6 +5,7 @@
 
 use std::{collections::HashMap, mem, time::Duration};
 
+use go_fmt::duration;
 use raft::Ready;
 use transport_core::{
     MemberId,
@@ -139,9 +140,9 @@ impl Outbox {
         tracing::warn!(
             local_member_id = %cx.id(),
             %to,
-            heartbeat_interval = ?cx.config.tick,
+            heartbeat_interval = %duration::format(cx.config.tick),
             expected_duration = ?(cx.config.tick * 2),
-            exceeded_duration = ?elapsed.saturating_sub(cx.config.tick * 2),
+            exceeded_duration = %duration::format(elapsed.saturating_sub(cx.config.tick * 2)),
             "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk"
         );
     }

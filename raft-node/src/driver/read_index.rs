@@ -6,6 +6,7 @@
 use std::{collections::VecDeque, mem, time::Duration};
 
 use bytes::Bytes;
+use go_fmt::duration;
 use raft::StateRole;
 use transport_core::{
     MemberId,
@@ -141,7 +142,7 @@ impl ReadIndex {
         if slow_count > 0 {
             let retry_timeout = cx.config.read_retry;
             tracing::warn!(
-                ?retry_timeout,
+                retry_timeout = %duration::format(retry_timeout),
                 "waiting for ReadIndex response took too long, retrying"
             );
         }

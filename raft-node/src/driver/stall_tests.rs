@@ -1,5 +1,7 @@
 //! Tests of a member whose disk or state machine is slow.
 
+use std::assert_matches;
+
 use testkit::raftpb;
 use transport_core::raftpb::{ConfState, Message, MessageType};
 
@@ -168,9 +170,9 @@ fn run_stalled_leader(members: u64, working: &[u64], ticks: u64) -> Vec<(u64, u6
 #[test]
 fn an_idle_leader_whose_disk_hangs_transfers_leadership_after_an_election_timeout() {
     let transfers = run_stalled_leader(3, &[2, 3], 13);
-    assert!(matches!(transfers[..], [(10..=11, 2..=3)]), "{transfers:?}");
+    assert_matches!(transfers[..], [(10..=11, 2..=3)]);
     let transfers = run_stalled_leader(5, &[2, 3, 4], 13);
-    assert!(matches!(transfers[..], [(10..=11, 2..=4)]), "{transfers:?}");
+    assert_matches!(transfers[..], [(10..=11, 2..=4)]);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, io::ErrorKind, path::Path, sync::Arc};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rand::{Rng, rngs::SmallRng};
+use rand::{RngExt, rngs::SmallRng};
 use transport_core::{ClusterId, MemberId};
 
 use crate::{

@@ -15,7 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use transport_core::{ClusterId, MemberId};
 
 use self::{audit::Auditor, network::Delivery};

@@ -1,6 +1,7 @@
 //! Node startup, restart and shutdown.
 
 use std::{
+    assert_matches,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -144,14 +145,14 @@ fn start_alone(dir: &std::path::Path, id: u64) -> Result<raft_node::Node<u64>, S
 async fn a_log_of_another_member_is_rejected() {
     let dir = tempfile::tempdir().expect("a directory");
     let result = start_alone(dir.path(), 6);
-    assert!(matches!(result, Err(StartError::WrongMember { .. })));
+    assert_matches!(result, Err(StartError::WrongMember { .. }));
 }
 
 #[test]
 fn a_node_needs_a_runtime_and_stops_with_it() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
     let result = start_alone(dirs[0].path(), 5);
-    assert!(matches!(result, Err(StartError::NoRuntime)));
+    assert_matches!(result, Err(StartError::NoRuntime));
 
     let runtime = || {
         let mut builder = tokio::runtime::Builder::new_current_thread();

@@ -438,6 +438,8 @@ fn has_empty_sector(bytes: &[u8], offset: u64) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -470,15 +472,15 @@ mod tests {
             [first_segment(60), first_segment(61), first_segment(200)],
             [0, 2, 2]
         );
-        assert!(matches!(
+        assert_matches!(
             select(&names[1..2], dir, 7),
             Err(WalError::SegmentNotFound { index: 7, .. })
-        ));
+        );
         let with_gap = [names[0], names[2]];
-        assert!(matches!(
+        assert_matches!(
             select(&with_gap, dir, 7),
             Err(WalError::SegmentMissing { .. })
-        ));
+        );
     }
 
     #[test]

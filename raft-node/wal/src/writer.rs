@@ -15,6 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use go_fmt::duration;
 use transport_core::raftpb::{Entry, HardState};
 
 use self::purge::Released;
@@ -424,7 +425,11 @@ impl Wal {
         let is_recent = |last: Instant| last.elapsed() < WARNING_INTERVAL;
         if elapsed > SLOW_SYNC && !self.slow_sync_logged_at.is_some_and(is_recent) {
             self.slow_sync_logged_at = Some(Instant::now());
-            tracing::warn!(path = %path.display(), took = ?elapsed, expected_duration = ?SLOW_SYNC, "slow fdatasync");
+            tracing::warn!(
+                path = %path.display(), took = %duration::format(elapsed),
+                expected_duration = %duration::format(SLOW_SYNC),
+                "slow fdatasync"
+            );
         }
         self.failed |= result.is_err();
         result?;

@@ -113,7 +113,7 @@ impl PostVerdict {
 /// Identifies a version or cluster ID mismatch from the response body, since both use status 412. A trailing newline is
 /// ignored.
 fn parse_rejection(body: &[u8]) -> Option<Verdict> {
-    let text = body.strip_suffix(b"\n").unwrap_or(body);
+    let text = body.trim_suffix(b"\n");
     [Verdict::IncompatibleVersion, Verdict::ClusterIdMismatch]
         .into_iter()
         .find(|verdict| verdict.text().as_bytes() == text)

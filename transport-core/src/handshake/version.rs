@@ -4,6 +4,8 @@
 
 use std::{fmt, str::FromStr};
 
+use go_fmt::quoted;
+
 /// The cluster version that every member since 3.0 supports. A cluster runs at this version until the versions of all
 /// its members are known (etcd: api/version/version.go, `MinClusterVersion`).
 pub const MIN_CLUSTER_VERSION: Version = Version::new(3, 0, 0);
@@ -21,7 +23,7 @@ pub struct Version {
 
 /// The string is not of the form `major.minor.patch`, optionally followed by `-pre` and `+meta`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not a version of the form 3.6.0")]
+#[error("{} is not a version of the form 3.6.0", quoted(.0))]
 pub struct VersionError(String);
 
 impl Version {

@@ -158,6 +158,8 @@ fn body_length(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn parse_head(text: &str) -> Result<Option<ResponseHead>, HttpError> {
@@ -214,10 +216,7 @@ mod tests {
             parse_head(&format!("HTTP/1.1 200 OK\r\n{many_headers}\r\n")),
             Err(HttpError::Head(httparse::Error::TooManyHeaders))
         );
-        assert!(matches!(
-            parse_head("\x16\x03\x01"),
-            Err(HttpError::Head(_))
-        ));
+        assert_matches!(parse_head("\x16\x03\x01"), Err(HttpError::Head(_)));
     }
 
     #[test]

@@ -72,7 +72,7 @@ impl SharedBudget {
             is_allowed(used, sum).then_some(sum)
         };
         let used = &self.0.used;
-        used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, update)
+        used.try_update(Ordering::Relaxed, Ordering::Relaxed, update)
             .is_ok()
     }
 

@@ -152,6 +152,8 @@ impl Part {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -191,6 +193,6 @@ mod tests {
             Err(DecodeError::WrappedMismatch)
         );
         let group = unwrap_with(b"\x08\x05\x18\x01\x73\x74");
-        assert!(matches!(group, Err(DecodeError::WireType { .. })));
+        assert_matches!(group, Err(DecodeError::WireType { .. }));
     }
 }

@@ -1,5 +1,7 @@
 //! URL and handshake errors.
 
+use go_fmt::quoted;
+
 /// An invalid peer URL.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -8,13 +10,13 @@ pub enum UrlError {
     #[error("at least one URL is required")]
     None,
     /// The scheme is not `http`, `https`, `unix` or `unixs`.
-    #[error("invalid URL {0:?}: the scheme must be http, https, unix or unixs")]
+    #[error("invalid URL {}: the scheme must be http, https, unix or unixs", quoted(.0))]
     Scheme(String),
     /// The address is not of the form `host:port`.
-    #[error("invalid URL {0:?}: expected a host and port, as in http://10.0.0.1:2380")]
+    #[error("invalid URL {}: expected a host and port, as in http://10.0.0.1:2380", quoted(.0))]
     HostPort(String),
     /// A path or query follows the port. etcd rejects such peer URLs too.
-    #[error("invalid URL {0:?}: a path or query is not allowed")]
+    #[error("invalid URL {}: a path or query is not allowed", quoted(.0))]
     Path(String),
 }
 

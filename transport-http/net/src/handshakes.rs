@@ -2,6 +2,7 @@
 
 use std::{fmt, net::SocketAddr, sync::OnceLock};
 
+use go_fmt::quoted_list;
 use tracing::field;
 use transport_core::metrics::{Counter, SharedRecorder};
 
@@ -107,8 +108,8 @@ impl HandshakeFailures {
             tracing::warn!(
                 "remote-addr" = %remote,
                 "server-name" = identity.server_name,
-                "ip-addresses" = identity.ip_addresses.as_ref().map(field::debug),
-                "dns-names" = identity.dns_names.as_ref().map(field::debug),
+                "ip-addresses" = identity.ip_addresses.as_ref().map(|list| field::display(quoted_list(list))),
+                "dns-names" = identity.dns_names.as_ref().map(|list| field::display(quoted_list(list))),
                 cause = error.cause.as_str(),
                 error = %error,
                 "held-back" = suppressed,

@@ -44,9 +44,7 @@ pub(crate) fn split_address(address: &str) -> io::Result<(&str, u16)> {
         .rsplit_once(':')
         .ok_or_else(|| invalid("invalid socket address"))?;
     let port = port.parse().map_err(|_| invalid("invalid port value"))?;
-    let bracketed = host
-        .strip_prefix('[')
-        .and_then(|host| host.strip_suffix(']'));
+    let bracketed = host.strip_circumfix('[', ']');
     Ok((bracketed.unwrap_or(host), port))
 }
 

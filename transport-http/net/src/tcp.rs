@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use go_fmt::duration;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
@@ -189,7 +190,10 @@ async fn plain_handshake(
     let closed = |message: String| HandshakeError::new(HandshakeCause::Closed, message);
     let mut first_byte = [0];
     match timeout(read_timeout, stream.peek(&mut first_byte)).await {
-        Err(_) => Err(closed(format!("received no data within {read_timeout:?}"))),
+        Err(_) => Err(closed(format!(
+            "received no data within {}",
+            duration::format(read_timeout)
+        ))),
         Ok(Err(error)) => Err(closed(error.to_string())),
         Ok(Ok(0)) => Err(closed(
             "the peer closed the connection without sending data".into(),

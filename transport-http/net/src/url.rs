@@ -41,10 +41,7 @@ impl PeerUrl {
         }
         let invalid = || UrlError::HostPort(text.to_owned());
         let (host, port) = authority.rsplit_once(':').ok_or_else(invalid)?;
-        let (bare_host, zone) = match host
-            .strip_prefix('[')
-            .and_then(|host| host.strip_suffix(']'))
-        {
+        let (bare_host, zone) = match host.strip_circumfix('[', ']') {
             Some(literal) => split_ipv6(literal).ok_or_else(invalid)?,
             None if host.contains(':') => return Err(invalid()),
             None => (host, None),

@@ -1,7 +1,6 @@
 //! An HTTP/1.1 connection to another member, with deadlines and limits around hyper's client.
 
 use std::{
-    convert::Infallible,
     error::Error,
     future::poll_fn,
     io::{
@@ -30,8 +29,6 @@ use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, sleep, timeout};
 use transport_core::http1::{HEAD_BYTES_MAX, HttpError};
 
-#[allow(unused_imports, reason = "used only before hyper 1.12")]
-use super::header_limit::HeaderLimitFallback as _;
 use super::{PeerUrl, write_deadline::WriteDeadline};
 use crate::error::{ClientError, ClosedAfterHandshake};
 
@@ -43,7 +40,7 @@ pub(crate) const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// names in DNS.
 const CERT_REJECTION_DELAY_MAX: Duration = Duration::from_secs(5);
 
-type RequestBody = UnsyncBoxBody<Bytes, Infallible>;
+type RequestBody = UnsyncBoxBody<Bytes, !>;
 
 /// The client side of a connection, which carries one request at a time.
 ///
@@ -137,13 +134,16 @@ impl HttpConnection {
         method: &Method,
         path: &str,
         mut headers: HeaderMap,
-        body: impl Body<Data = Bytes, Error = Infallible> + Send + 'static,
+        body: impl Body<Data = Bytes, Error = !> + Send + 'static,
         time_limit: Duration,
     ) -> Result<Parts, ClientError> {
         // hyper drops the body once it has consumed it, which we detect through this `Arc`'s reference count.
         let body_token = Arc::new(());
         let token_in_body = Arc::clone(&body_token);
-        let body = body.map_err(move |never| (never, &token_in_body).0);
+        let body = body.map_err(move |never| {
+            let _token = &token_in_body;
+            never
+        });
         let request = Request::builder().method(method).uri(path);
         let request = request.header(header::HOST, self.url.authority());
         let mut request = (request.body(body.boxed_unsync())).map_err(|source| {

@@ -2,7 +2,7 @@
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
-use std::{sync::Arc, time::Duration};
+use std::{assert_matches, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, StatusCode};
@@ -178,7 +178,7 @@ async fn errors_are_classified_by_cause() {
             server_io.shutdown().await.unwrap();
         });
         let error = result.unwrap_err();
-        assert!(matches!(error, ClientError::Protocol { .. }), "{error:?}");
+        assert_matches!(error, ClientError::Protocol { .. });
         assert!(error.to_string().contains(expected), "{error}");
     }
 }
@@ -218,10 +218,7 @@ async fn the_response_timeout_starts_after_the_last_byte_of_the_request() {
         tokio::time::Instant::now()
     };
     let (status, fully_read_at) = tokio::join!(post_large(&mut connection), slow_reader);
-    assert!(
-        matches!(status, Err(ClientError::Deadline { .. })),
-        "{status:?}"
-    );
+    assert_matches!(status, Err(ClientError::Deadline { .. }));
     assert_eq!(fully_read_at.elapsed(), TIMEOUT);
 }
 

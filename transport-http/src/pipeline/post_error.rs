@@ -1,5 +1,6 @@
 //! Errors from posting a message or snapshot.
 
+use go_fmt::quoted;
 use http::{StatusCode, response::Parts};
 use transport_core::handshake::{Headers, PostVerdict};
 
@@ -18,7 +19,7 @@ pub(crate) enum PostError {
     ClusterIdMismatch,
     #[error("the peer does not accept messages with fields that only raft-rs has")]
     WrappedNotAccepted,
-    #[error("unexpected status {0}: {1:?}")]
+    #[error("unexpected status {}: {}", .0, quoted(.1))]
     Status(StatusCode, String),
 }
 

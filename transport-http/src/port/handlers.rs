@@ -9,6 +9,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use bytes::{Bytes, BytesMut};
+use go_fmt::duration;
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper::body::Incoming as HyperBody;
 use transport_core::{
@@ -37,6 +38,7 @@ impl<R: Raft> Transport<R> {
     ///
     /// A stream response has an unbounded body, so serve it over HTTP/1.1 with no read deadline on the connection. For
     /// routers such as axum's, the transport also implements [`Service`](tower_service::Service).
+    #[expect(clippy::result_large_err, reason = "the request is handed back")]
     pub async fn serve(
         &self,
         request: Request<HyperBody>,
@@ -96,7 +98,11 @@ impl<R: Raft> Transport<R> {
     ) -> Response<PeerBody> {
         let metrics = &self.0.env.metrics;
         metrics.request_rejected(endpoint_label(endpoint), cause_label(verdict));
-        tracing::debug!(remote = remote.map(tracing::field::display), endpoint = ?endpoint, reason = %verdict.text(), "refused a peer request");
+        tracing::debug!(
+            remote = remote.map(tracing::field::display), endpoint = endpoint_label(endpoint),
+            reason = %verdict.text(),
+            "refused a peer request"
+        );
         let mut response = Response::new(PeerBody::from(verdict.body()));
         *response.status_mut() = verdict.status();
         *response.headers_mut() = verdict.headers(&self.0.env.identity, endpoint);
@@ -257,7 +263,8 @@ impl<R: Raft> Transport<R> {
         };
         let result = result.unwrap_or_else(|_| {
             Err(ProcessError::Dropped(format!(
-                "raft did not accept the message within {time_limit:?}"
+                "raft did not accept the message within {}",
+                duration::format(time_limit)
             )))
         });
         result.inspect_err(|error| {
@@ -329,12 +336,11 @@ impl Reservation {
         log: &RejectionLog,
     ) -> Result<(), Verdict> {
         let entries_bytes = entries_footprint(encoded).map_err(|error| log.log_malformed(error))?;
-        match self.bytes + entries_bytes <= limit && self.try_reserve(entries_bytes) {
-            true => Ok(()),
-            false => Err(log.log_unreadable(
+        (self.bytes + entries_bytes <= limit && self.try_reserve(entries_bytes)).ok_or_else(|| {
+            log.log_unreadable(
                 "the decoded entries would exceed the memory limit for incoming Raft messages",
-            )),
-        }
+            )
+        })
     }
 
     fn try_reserve(&mut self, bytes: usize) -> bool {

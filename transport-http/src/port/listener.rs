@@ -5,7 +5,6 @@
 //! nothing after its request.
 
 use std::{
-    convert::Infallible,
     future::{Future, pending, poll_fn},
     io,
     net::SocketAddr,
@@ -15,6 +14,7 @@ use std::{
     time::Duration,
 };
 
+use go_fmt::duration;
 use http::{Method, Request, Response, Version};
 use hyper::{body::Incoming as HyperBody, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -27,8 +27,6 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_http_net::{HandshakeCause, HandshakeError, internal::LogGate};
 
 use super::{handlers::not_found, response_body::PeerBody};
-#[allow(unused_imports, reason = "used only before hyper 1.12")]
-use crate::net::header_limit::HeaderLimitFallback as _;
 use crate::{
     net::{
         Accepted, Acceptor, BoxIo, connection_limit::ConnectionPermit,
@@ -180,7 +178,7 @@ where
         let time_limit = self.transport.config().limits.handshake_timeout;
         let handshake = async {
             let timeout_error = |_| {
-                let message = format!("no handshake within {time_limit:?}");
+                let message = format!("no handshake within {}", duration::format(time_limit));
                 HandshakeError::new(HandshakeCause::Timeout, message)
             };
             timeout(time_limit, accepted.handshake)
@@ -258,7 +256,7 @@ where
                 // HTTP/1.0 has no chunked encoding, so for such a request hyper itself serves the stream until the
                 // connection closes.
                 if version < Version::HTTP_11 || !response.body().is_stream() {
-                    return Ok::<_, Infallible>(response);
+                    return Ok::<_, !>(response);
                 }
                 let (head, body) = response.into_parts();
                 *stream_slot.lock() = body.into_stream().map(|body| (head.headers, body));

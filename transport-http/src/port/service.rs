@@ -1,7 +1,6 @@
 //! Exposes the peer port as a tower service, for use in an application's own HTTP server.
 
 use std::{
-    convert::Infallible,
     error::Error,
     task::{Context, Poll},
 };
@@ -24,10 +23,10 @@ where
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
     type Response = Response<PeerBody>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Response<PeerBody>, Infallible>>;
+    type Error = !;
+    type Future = BoxFuture<'static, Result<Response<PeerBody>, !>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

@@ -7,6 +7,7 @@
 use std::{io, ops::ControlFlow, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use go_fmt::duration;
 use tokio::{sync::mpsc, time::timeout};
 use tokio_util::sync::CancellationToken;
 use transport_core::{
@@ -92,9 +93,10 @@ impl ChunkReceiver {
         let error = match self.cancel.run_until_cancelled(receiving).await {
             Some(Ok(1..)) => return batch,
             Some(Ok(0)) => io::ErrorKind::ConnectionAborted.into(),
-            Some(Err(_)) => {
-                io::Error::other(format!("received no snapshot data for {time_limit:?}"))
-            }
+            Some(Err(_)) => io::Error::other(format!(
+                "received no snapshot data for {}",
+                duration::format(time_limit)
+            )),
             None => io::Error::other(
                 "the transfer was superseded by another snapshot or leader, or the transport was stopped",
             ),

@@ -3,6 +3,7 @@
 use std::{io, sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
+use go_fmt::duration;
 use parking_lot::Mutex;
 use tokio::{sync::OwnedSemaphorePermit, time::timeout};
 
@@ -109,7 +110,7 @@ impl Database {
             work(open_source.as_mut().ok_or(io::ErrorKind::NotConnected)?)
         });
         timeout(read_timeout, task).await.unwrap_or_else(|_| {
-            let message = format!("no progress for {read_timeout:?}");
+            let message = format!("no progress for {}", duration::format(read_timeout));
             Err(io::Error::new(io::ErrorKind::TimedOut, message))
         })
     }

@@ -15,6 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use go_fmt::duration;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header, response::Parts};
 use http_body::Frame;
 use http_body_util::StreamBody;
@@ -61,7 +62,7 @@ pub(super) enum SendError {
     /// The connection failed or was too slow, or the response came from a proxy.
     #[error(transparent)]
     Link(PostError),
-    #[error("the receiver has made no progress for {0:?}")]
+    #[error("the receiver has made no progress for {}", duration::format(*.0))]
     NoProgress(Duration),
     #[error("cannot read the database: {0}")]
     Source(#[from] io::Error),

@@ -230,7 +230,7 @@ impl Inbox {
                 );
             }
             tracing::warn!(
-                "message-type" = ?rejected.message.route_kind(),
+                "message-type" = message_type(&rejected.message),
                 "remote-peer-id" = %self.peer.id,
                 "remote-peer-active" = is_active,
                 queue = queue.name,

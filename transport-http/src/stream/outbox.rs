@@ -412,7 +412,7 @@ impl PendingWrite {
 
 /// The connections that have messages to write after a call of `send`. Each of them is woken once.
 #[derive(Default)]
-pub(crate) struct PendingWrites(SmallVec<[PendingWrite; 1]>);
+pub(crate) struct PendingWrites(SmallVec<PendingWrite, 1>);
 
 impl PendingWrites {
     /// Writes directly where possible, and wakes the tasks of the other connections.

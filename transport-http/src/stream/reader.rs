@@ -11,6 +11,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use go_fmt::duration;
 use tokio::time::{Instant, sleep, sleep_until};
 use transport_core::{
     MemberId,
@@ -62,7 +63,7 @@ enum CloseReason {
     Connection(#[from] ClientError),
     #[error(transparent)]
     Frame(#[from] FrameError),
-    #[error("received no data for {0:?}")]
+    #[error("received no data for {}", duration::format(*.0))]
     ReadTimeout(Duration),
 }
 

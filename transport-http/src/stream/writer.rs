@@ -31,7 +31,7 @@ use transport_core::{
 
 use crate::{
     net::write_deadline::WriteDeadline,
-    observe::metrics::TIMING_SAMPLE_INTERVAL,
+    observe::{log_fields::message_type, metrics::TIMING_SAMPLE_INTERVAL},
     queue::encoded_message::EncodedMessage,
     stream::outbox::{CloseHandle, DirectWrite, Outbox, TakeResult, WriteLimit},
 };
@@ -369,7 +369,7 @@ impl StreamBody {
         self.outbox.count_dropped(DropReason::TooLong);
         self.outbox.peer.send_failed();
         tracing::warn!(
-            "message-type" = ?message.route_kind(),
+            "message-type" = message_type(message),
             "remote-peer-id" = %self.outbox.peer.id,
             error = %error,
             "dropped Raft message that cannot be encoded"

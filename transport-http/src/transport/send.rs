@@ -8,6 +8,7 @@ use transport_core::{
 
 use super::Transport;
 use crate::{
+    observe::log_fields::message_type,
     peer_table::PeerTable,
     queue::encoded_message::{EncodedMessage, EncodedMessages, has_appends},
     raft::{Raft, RaftCallbacks, SnapshotStatus},
@@ -80,7 +81,7 @@ impl<R: Raft> Transport<R> {
                     .env
                     .report_if_snapshot(MemberId(to), message.as_ref());
                 tracing::debug!(
-                    "message-type" = ?message.as_ref().route_kind(),
+                    "message-type" = message_type(message.as_ref()),
                     "unknown-target-peer-id" = %MemberId(to),
                     "ignored message send request; unknown remote peer target"
                 );

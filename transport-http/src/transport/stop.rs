@@ -1,6 +1,9 @@
 //! Graceful shutdown: flushes the send queues, closes the connections, and waits for all tasks.
 
-use std::{mem, time::Duration};
+use std::{
+    mem::{self, DropGuard},
+    time::Duration,
+};
 
 use tokio::time::{Instant, sleep};
 use transport_core::MemberId;
@@ -21,7 +24,8 @@ impl<R: Raft> Transport<R> {
     /// [`send_snapshot`](Self::send_snapshot) are aborted.
     pub async fn stop(&self) {
         let env = &self.0.env;
-        let close_guard = CloseOnDrop(self);
+        // Close the connections even if this call is canceled during the flush.
+        let close_guard = DropGuard::new(self, Self::close_connections);
         let peer_table = self.peer_table();
         if !is_flushed(&peer_table) {
             let flush = env.cancel.clone().run_until_cancelled_owned(async move {
@@ -37,22 +41,10 @@ impl<R: Raft> Transport<R> {
         drop(close_guard);
         env.tracker.wait().await;
     }
-}
 
-fn is_flushed(peer_table: &PeerTable) -> bool {
-    peer_table.peers.values().all(|peer| peer.is_flushed())
-        && peer_table
-            .remotes
-            .values()
-            .all(|remote| remote.is_flushed())
-}
-
-/// Closes the connections and cancels all tasks, even if `stop` is cancelled during the flush.
-struct CloseOnDrop<'a, R: Raft>(&'a Transport<R>);
-
-impl<R: Raft> Drop for CloseOnDrop<'_, R> {
-    fn drop(&mut self) {
-        let Transport(state) = self.0;
+    /// Closes the connections and cancels all tasks.
+    fn close_connections(&self) {
+        let Transport(state) = self;
         let peer_table = state.peer_table.update(|peer_table| {
             state.env.cancel.cancel();
             mem::take(peer_table)
@@ -61,8 +53,16 @@ impl<R: Raft> Drop for CloseOnDrop<'_, R> {
             remote.stop();
         }
         for (id, peer) in &peer_table.peers {
-            self.0.stop_peer(MemberId(*id), peer);
+            self.stop_peer(MemberId(*id), peer);
         }
         state.env.tracker.close();
     }
+}
+
+fn is_flushed(peer_table: &PeerTable) -> bool {
+    peer_table.peers.values().all(|peer| peer.is_flushed())
+        && peer_table
+            .remotes
+            .values()
+            .all(|remote| remote.is_flushed())
 }

@@ -79,7 +79,7 @@ impl TestRaft {
         let decrement = |decrement: usize| decrement.checked_sub(1);
         if self
             .remaining_panics
-            .fetch_update(SeqCst, SeqCst, decrement)
+            .try_update(SeqCst, SeqCst, decrement)
             .is_ok()
         {
             panic!("on purpose");

@@ -13,7 +13,7 @@ use crate::common::{
     short_timeouts, snapshot,
 };
 use bytes::BytesMut;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use testkit::warnings::Warnings;
 use tokio::net::TcpListener;
 use transport_core::{

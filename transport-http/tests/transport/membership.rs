@@ -1,6 +1,6 @@
 //! Adding, updating and removing peers and remotes, discovering remotes from request headers, and stopping.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use crate::common::{
     self, Member, message,
@@ -312,11 +312,11 @@ async fn start_rejects_invalid_settings() {
         Transport::start(config, std::sync::Arc::new(NoopRaft)).map(|_| ())
     };
     assert!(start(1, |_| {}).is_ok());
-    assert!(matches!(start(0, |_| {}), Err(StartError::NoMemberId)));
+    assert_matches!(start(0, |_| {}), Err(StartError::NoMemberId));
     let error = start(1, |config| config.read_timeout = Duration::ZERO).unwrap_err();
     assert_eq!(error.to_string(), "read_timeout must be greater than zero");
     let outside_runtime = std::thread::spawn(move || start(1, |_| {})).join().unwrap();
-    assert!(matches!(outside_runtime, Err(StartError::NoRuntime(_))));
+    assert_matches!(outside_runtime, Err(StartError::NoRuntime(_)));
 }
 
 struct NoopRaft;

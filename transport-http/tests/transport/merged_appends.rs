@@ -1,6 +1,6 @@
 //! Appends to a peer that opens no stream.
 
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use transport_core::raftpb::encoded_len;
 
 use crate::common::{Member, append, long_timeouts};

@@ -1,6 +1,6 @@
 //! A custom request header, checked by the receiver's middleware.
 
-use std::sync::Arc;
+use std::{assert_matches, sync::Arc};
 
 use axum::{Router, extract::Request, middleware};
 use http::{HeaderName, HeaderValue, StatusCode};
@@ -83,6 +83,6 @@ async fn a_reserved_protocol_header_is_rejected() {
         let mut config = TransportConfig::new(MemberId(1), CLUSTER);
         config.set_request_header(name.parse().unwrap(), 1.into());
         let result = Transport::start_with_events(config);
-        assert!(matches!(result, Err(StartError::ReservedHeader(_))));
+        assert_matches!(result, Err(StartError::ReservedHeader(_)));
     }
 }

@@ -1,6 +1,6 @@
 //! The guide's recipe for switching transports in a running cluster.
 
-use std::sync::Arc;
+use std::{assert_matches, sync::Arc};
 
 use raft::eraftpb;
 use transport_http::{
@@ -42,6 +42,6 @@ async fn messages_are_sent_only_while_the_peer_is_upgraded_and_returned_otherwis
 
     upgraded.stop().await;
     let event = with_timeout("the rollback", links.recv()).await;
-    assert!(matches!(event, Some(LinkEvent::Down { .. })));
+    assert_matches!(event, Some(LinkEvent::Down { .. }));
     assert_eq!(send(3).len(), 1);
 }

@@ -1,6 +1,6 @@
 //! The fuzz targets and their seeds.
 //!
-//! This package is outside the workspace, because fuzzing needs a nightly compiler and instruments every dependency.
+//! This package is outside the workspace, because fuzzing instruments every dependency.
 //! `cargo xtask fuzz` runs it. The tests of the `workflows` package include these files and run all seeds.
 
 pub mod seeds;

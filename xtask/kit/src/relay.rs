@@ -83,9 +83,10 @@ async fn relay(
     target_port: u16,
     gate: impl AsyncFn(Step<'_>) -> bool,
 ) -> io::Result<()> {
-    let pass_gate = async |step: Step<'_>| match gate(step).await {
-        true => Ok(()),
-        false => Err(io::Error::other("the gate is closed")),
+    let pass_gate = async |step: Step<'_>| {
+        gate(step)
+            .await
+            .ok_or_else(|| io::Error::other("the gate is closed"))
     };
     let copy =
         async |mut source: ReadHalf<'_>, mut sink: WriteHalf<'_>, step: fn(&[u8]) -> Step<'_>| {

@@ -10,7 +10,7 @@ use futures_util::StreamExt;
 use kvstore::{ApplyError, methods::Method, pb::etcdserverpb::LeaseKeepAliveRequest};
 use node_bin::grpc::error::{Result, ServerError};
 use prost::Message;
-use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use tokio::time::{sleep, timeout};
 
 pub use self::rpcs::{query_readiness, save_backup};

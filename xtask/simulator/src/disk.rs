@@ -246,10 +246,11 @@ impl Drive {
     }
 
     pub fn lock(&self, fd: c_int) -> io::Result<()> {
-        match self.state.lock().file(fd)?.try_lock()? {
-            true => Ok(()),
-            false => Err(ErrorKind::WouldBlock.into()),
-        }
+        self.state
+            .lock()
+            .file(fd)?
+            .try_lock()?
+            .ok_or_else(|| ErrorKind::WouldBlock.into())
     }
 
     pub fn modify_file(

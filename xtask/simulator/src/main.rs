@@ -11,9 +11,8 @@ use std::process::ExitCode;
 use anyhow::Result;
 use xtask::cli::{self, XtaskCommand};
 
-// `cfg_if!` is used because rustfmt can find the modules declared inside it.
-cfg_if::cfg_if! {
-    if #[cfg(target_os = "linux")] {
+cfg_select! {
+    target_os = "linux" => {
         mod audit;
         mod channel;
         mod check;
@@ -53,7 +52,8 @@ cfg_if::cfg_if! {
         const MAX_RUN_CPU_SECS: u16 = 300;
         /// Each planted bug must be found by one of these seeds.
         const PLANTED_SEEDS: Range<u64> = 0..1000;
-    } else {
+    }
+    _ => {
         fn simulate(_: cli::Simulate) -> Result<()> {
             xtask::workspace::skip("the simulator needs Linux: it replaces functions of glibc".into())
         }
@@ -71,10 +71,6 @@ fn main() -> ExitCode {
 fn simulate(options: cli::Simulate) -> Result<()> {
     if let Some(output_mode) = options.here {
         return run_in_process(&output_mode);
-    }
-    // Containers often forbid disabling ASLR, so a failure is only a warning.
-    if let Err(error) = system::disable_aslr() {
-        eprintln!("Runs may not repeat, because random addresses cannot be switched off: {error}");
     }
     let seeds = cli::chosen_seeds(options.seed, options.seeds);
     if options.planted {

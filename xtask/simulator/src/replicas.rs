@@ -12,7 +12,7 @@
 
 use std::{mem, sync::Arc, time::Duration};
 
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::{

@@ -184,10 +184,9 @@ async fn check_member(cluster: &Arc<Cluster>, member: usize) -> Survivor {
         client.call(request).await?;
         client.call(read_all()).await?;
         client.call(HashKvRequest { revision: 0 }).await?;
-        match query_readiness(client).await? {
-            true => Ok(()),
-            false => Err(ServerError::Other("it says that it is not ready".into())),
-        }
+        query_readiness(client)
+            .await?
+            .ok_or_else(|| ServerError::Other("it says that it is not ready".into()))
     };
     Survivor {
         member,

@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use rand::{Rng, RngCore, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
+use rand::{Rng, RngExt, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use rustc_hash::FxHasher;
 use serde::{Deserialize, Serialize};
 

@@ -13,7 +13,7 @@
 use std::{
     cell::Cell,
     collections::BTreeMap,
-    ffi::{CStr, c_int, c_long, c_ulong, c_void},
+    ffi::{CStr, c_int, c_long, c_void},
     io, mem, ptr,
     sync::{
         Arc, LazyLock, Mutex, MutexGuard, PoisonError,
@@ -127,18 +127,6 @@ pub fn simulate<T: Send>(
         let result = main_thread.join();
         result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
-}
-
-/// Makes child processes use the same addresses in every run, because the fairness of a parking_lot lock depends on
-/// addresses.
-pub fn disable_aslr() -> io::Result<()> {
-    /// From `linux/personality.h`.
-    const ADDR_NO_RANDOMIZE: c_ulong = 0x4_0000;
-    // SAFETY: the call takes no pointers, and programs cannot rely on random addresses.
-    match unsafe { libc::personality(ADDR_NO_RANDOMIZE) } {
-        -1 => Err(io::Error::last_os_error()),
-        _ => Ok(()),
-    }
 }
 
 /// Terminates this process after this much CPU time, because a thread that never waits stalls simulated time. So does a

@@ -10,7 +10,7 @@ mod witness;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use kvstore::pb::etcdserverpb::DefragmentRequest;
-use rand::Rng;
+use rand::RngExt;
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep_until},

@@ -1,6 +1,6 @@
 //! Runs the real rustdoc on small crates before and after a change.
 
-use std::sync::OnceLock;
+use std::{assert_matches, sync::OnceLock};
 
 use super::*;
 
@@ -116,10 +116,7 @@ fn changed_types_are_detected() {
     ];
     assert_eq!(facts_broken_by("types", &changes), expected);
     let broken = facts_broken_by("types", &[("Fn(Point)", "Fn(Side)")]);
-    assert!(
-        matches!(&broken[..], [fact] if fact.starts_with("top::Line::visit ")),
-        "{broken:?}"
-    );
+    assert_matches!(&broken[..], [fact] if fact.starts_with("top::Line::visit "));
 }
 
 #[test]

@@ -58,9 +58,6 @@ pub struct CheckCrates {
     /// Check instead that a replica built with `panic = "abort"` reports why it exits.
     #[arg(long, exclusive = true)]
     pub abort: bool,
-    /// Check instead that the library crates work with the oldest dependency versions that they allow.
-    #[arg(long, exclusive = true)]
-    pub oldest: bool,
 }
 
 /// The options of `nightly`.

@@ -1,10 +1,12 @@
+use std::assert_matches;
+
 use super::*;
 
 /// Command lines used by CI, the documentation, and binaries that re-execute themselves. `''` is an empty argument.
 const KNOWN_COMMAND_LINES: &str = "
     up; up --load --backup --check --release; fix; go; macos; failover; verify --no-tests; codegen --check
     test; test kvstore --fast; test node-bin/tools lease --all --jobs 8; test --ignored; nightly; nightly soak --long
-    alone; alone transport-http raft-node --minimal; alone --light; alone --abort; alone --oldest
+    alone; alone transport-http raft-node --minimal; alone --light; alone --abort
     check-crates --light; sbom folder; build-go-tools; soak uniform; bench restarts --no-baseline
     deny; deny --no-advisories; contents folder; tutorial; book
     layers --at HEAD; api --since ce58276 --new; crash --seed 1 --short; crash --server file
@@ -77,10 +79,10 @@ fn a_command_accepts_its_arguments_after_a_subcommand() {
         );
     }
     let soak = parse_line("soak ours --minutes 2").unwrap();
-    assert!(matches!(
+    assert_matches!(
         soak,
         XtaskCommand::Workflow(Workflow::Soak(Soak { minutes: 2, .. }))
-    ));
+    );
 }
 
 #[test]

@@ -75,7 +75,6 @@ const EXCLUSIVE: Queue = &[
     "suites e2e TestWatchDelay --release 3.6.14|3.7.5",
     "monitoring doctor",
     "soak space --short",
-    "check-crates --oldest",
     "suites robustness Exploratory|Regression --release 3.6.14|3.7.5",
 ];
 
@@ -126,6 +125,5 @@ pub const LONG: &[Stage] = &[&[&[
     "check-crates --minimal",
     "check-crates --light",
     "check-crates --abort",
-    "check-crates --oldest",
     "fuzz --seconds 20",
 ]]];

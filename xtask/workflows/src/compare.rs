@@ -24,7 +24,7 @@ use anyhow::{Context, Result, bail};
 use kvstore::pb::etcdserverpb::{
     AuthDisableRequest, AuthEnableRequest, HashKvRequest, WatchCreateRequest,
 };
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use testkit::request;
 use xtask::cli::{self, ComparePart};
 

@@ -1,7 +1,7 @@
 //! `cargo xtask fuzz`: feeds random input to node-bin's decoders and parsers, its validation of received messages, and
 //! the peer port.
 //!
-//! The targets are in `xtask/fuzz`, a separate workspace that cargo-fuzz builds with a nightly compiler. A run is
+//! The targets are in `xtask/fuzz`, a separate workspace that cargo-fuzz builds. A run is
 //! seeded with captures from real members and with the inputs of earlier runs (`target/fuzz/corpus`). Once a bug is
 //! understood, add the failing input to `xtask/fuzz/regressions`. The tests here run the seeds and regressions with the
 //! stable compiler.
@@ -16,7 +16,7 @@ mod package {
 
 use std::path::PathBuf;
 
-use anyhow::{Result, anyhow, bail, ensure};
+use anyhow::{Result, anyhow, ensure};
 
 use self::package::seeds;
 use crate::workspace;
@@ -80,14 +80,13 @@ pub fn fuzz(names: &[String], seconds: u64) -> Result<()> {
             workspace::write(&corpus.join(name), bytes)?;
         }
         let artifacts = workspace::target_subdir(&format!("fuzz/artifacts/{target}"))?;
-        // The crates forbid unsafe code; without a sanitizer inputs run several times faster.
+        // The crates forbid unsafe code; without a sanitizer inputs run several times faster, and stable Rust suffices.
         let limits = format!(
             "-max_total_time={seconds} -max_len={INPUT_BYTES_MAX} -malloc_limit_mb={ALLOCATION_MIB_MAX} -timeout=10"
         );
         let result = workspace::run(
             workspace::new_command(&tool)
                 .current_dir(workspace::root())
-                .env("RUSTUP_TOOLCHAIN", "nightly")
                 .env("CARGO_TARGET_DIR", workspace::target().join("fuzz/build"))
                 .env("FUZZ_TARGET", target)
                 .args("fuzz run --fuzz-dir xtask/fuzz --sanitizer none any".split(' '))
@@ -130,12 +129,8 @@ fn inputs(target: &str) -> Vec<(String, Vec<u8>)> {
     entries
 }
 
-/// Finds cargo-fuzz, or installs it in the target directory. It needs a nightly compiler.
+/// Finds cargo-fuzz, or installs it in the target directory.
 fn cargo_fuzz() -> Result<PathBuf> {
-    let toolchains = workspace::output_of(&mut workspace::command("rustup toolchain list"))?;
-    if !toolchains.lines().any(|line| line.starts_with("nightly")) {
-        bail!("fuzzing needs a nightly compiler: rustup toolchain install nightly");
-    }
     if workspace::is_installed("cargo-fuzz") {
         return Ok("cargo-fuzz".into());
     }

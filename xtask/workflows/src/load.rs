@@ -13,7 +13,7 @@ use std::{
 
 use anyhow::{Result, bail};
 use bytes::Bytes;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use testkit::request::{self, put};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;

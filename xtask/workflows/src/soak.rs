@@ -83,7 +83,7 @@ pub fn soak(options: cli::Soak) -> Result<()> {
         Some(SoakPart::Ours) => None,
         _ => workspace::or_skip(GoEtcd::obtain(REFERENCE_RELEASE))?,
     };
-    let node_bin = Some(&server).filter(|_| part != Some(SoakPart::Mixed));
+    let node_bin = (part != Some(SoakPart::Mixed)).then_some(&server);
     let third_binaries = [
         node_bin,
         etcd.as_ref().map(|etcd_release| &etcd_release.etcd),

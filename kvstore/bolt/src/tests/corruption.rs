@@ -1,5 +1,7 @@
 //! A file with one corrupted field is rejected, except that a torn meta page falls back to the older one.
 
+use std::assert_matches;
+
 use super::*;
 
 #[test]
@@ -39,8 +41,9 @@ fn invalid_child_pointers_and_page_headers_are_rejected() {
     for target_page in [branch as u64, 0, 1, 1 << 40, u64::MAX, 2, 5] {
         let mut bad = good.clone();
         bad[child_offset + ELEMENT_SIZE..][..8].copy_from_slice(&target_page.to_le_bytes());
-        assert!(
-            matches!(read_all(&bad), Err(BoltError::Damaged { .. })),
+        assert_matches!(
+            read_all(&bad),
+            Err(BoltError::Damaged { .. }),
             "{target_page}"
         );
     }
@@ -74,10 +77,7 @@ fn invalid_child_pointers_and_page_headers_are_rejected() {
     ] {
         let mut bad = good.clone();
         bad[offset..][..bytes.len()].copy_from_slice(bytes);
-        assert!(
-            matches!(read_all(&bad), Err(BoltError::Damaged { .. })),
-            "{case}"
-        );
+        assert_matches!(read_all(&bad), Err(BoltError::Damaged { .. }), "{case}");
     }
 }
 
@@ -88,10 +88,7 @@ fn overlapping_rows_are_rejected() {
     // The first value overlaps with the second row, whose key is unchanged. Both rows would be readable.
     let mut bad = good.clone();
     bad[element(0) + 12..][..4].copy_from_slice(&151u32.to_le_bytes());
-    assert!(matches!(
-        read_all(&bad),
-        Err(BoltError::Damaged { page: 3, .. })
-    ));
+    assert_matches!(read_all(&bad), Err(BoltError::Damaged { page: 3, .. }));
 }
 
 #[test]
@@ -110,8 +107,9 @@ fn branch_keys_that_do_not_match_their_child_are_rejected() {
     for wrong_key in [first_key - 1, first_key + 1] {
         let mut bad = good.clone();
         bad[key_offset..key_offset + 8].copy_from_slice(&wrong_key.to_be_bytes());
-        assert!(
-            matches!(read_all(&bad), Err(BoltError::Damaged { .. })),
+        assert_matches!(
+            read_all(&bad),
+            Err(BoltError::Damaged { .. }),
             "{wrong_key}"
         );
     }

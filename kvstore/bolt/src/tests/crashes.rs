@@ -2,11 +2,12 @@
 //! after the batch.
 
 use std::{
+    assert_matches,
     collections::BTreeMap,
     ops::{Bound::Unbounded, ControlFlow},
 };
 
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 use super::simulated::{Fault, SimulatedDisk};
 use crate::{BoltError, BucketChanges, Change, Database, Edit, FileView, database};
@@ -169,7 +170,7 @@ fn run_crash_cycles(seed: u64, page_size: usize, skips_syncs: bool) -> Result<Fa
                     rows = after;
                 }
                 Err(_) => {
-                    assert!(matches!(commit(&database, &batch), Err(BoltError::Failed)));
+                    assert_matches!(commit(&database, &batch), Err(BoltError::Failed));
                     counts.errors += 1;
                     indeterminate = Some(after);
                     break;

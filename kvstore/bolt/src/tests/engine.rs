@@ -1,6 +1,6 @@
 //! Free space is reused, views and snapshots stay consistent, and files written by etcd accept further commits.
 
-use std::{collections::BTreeMap, io::ErrorKind};
+use std::{assert_matches, collections::BTreeMap, io::ErrorKind};
 
 use proptest::prelude::*;
 
@@ -190,7 +190,7 @@ fn invalid_rows_are_rejected_and_change_nothing() {
     for key in [&[][..], &[7; 32_769]] {
         let edit = Edit::Put(b"value");
         let result = database.commit(&[(b"key", vec![Change { key, edit }])]);
-        assert!(matches!(result, Err(BoltError::Row)));
+        assert_matches!(result, Err(BoltError::Row));
     }
     let max_len_key = vec![7; 32_768];
     let keys: Vec<_> = (0..20u8)

@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use rand::Rng;
+use rand::RngExt;
 
 /// etcd's default maximum request size, in bytes.
 const MAX_REQUEST_BYTES: usize = 3 << 19;
@@ -13,7 +13,7 @@ const PAGE_SIZE: usize = 4096;
 pub(crate) struct SizeMix(Vec<RangeInclusive<usize>>);
 
 impl SizeMix {
-    pub(crate) fn generate(random: &mut impl Rng) -> SizeMix {
+    pub(crate) fn generate(random: &mut impl RngExt) -> SizeMix {
         let range_count = random.random_range(1..=3);
         SizeMix(
             (0..range_count)
@@ -22,13 +22,13 @@ impl SizeMix {
         )
     }
 
-    pub(crate) fn sample_length(&self, random: &mut impl Rng) -> usize {
+    pub(crate) fn sample_length(&self, random: &mut impl RngExt) -> usize {
         let range = &self.0[random.random_range(0..self.0.len())];
         random.random_range(range.clone())
     }
 }
 
-fn random_length_range(random: &mut impl Rng) -> RangeInclusive<usize> {
+fn random_length_range(random: &mut impl RngExt) -> RangeInclusive<usize> {
     let length = (MAX_REQUEST_BYTES as f64).powf(random.random_range(0.3..1.0)) as usize;
     match random.random_range(0..6) {
         0 => 0..=length,

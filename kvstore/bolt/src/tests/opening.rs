@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, io, ops::Range, sync::Arc};
 
 use parking_lot::Mutex;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 use super::{
     BULK_REWRITTEN_DB, ETCD_3_4_DB, ETCD_3_6_SNAPSHOT, Rows,

@@ -1,7 +1,7 @@
 //! The bytes read from the disk stay proportional to the rows returned, and partial reads are still verified.
 
 use std::{
-    io,
+    assert_matches, io,
     ops::{Bound, ControlFlow},
     sync::{
         Arc,
@@ -323,7 +323,7 @@ fn a_corrupt_value_in_a_leaf_with_overflow_pages_is_never_returned() {
             .position(|window| window == value);
         disk.write(offset.unwrap() as u64 + 50, &[0xff]).unwrap();
         for outcome in [get(view, row), scan_one(view, row), list(view, &[row])] {
-            assert!(matches!(outcome, Err(BoltError::Damaged { .. })), "{row:?}");
+            assert_matches!(outcome, Err(BoltError::Damaged { .. }));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! With any mix of value lengths, rows need about as few pages as in bbolt, and defragmentation never increases the
 //! size. Tight packing does not make small rows expensive to read.
 
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 use super::{
     engine::{delete, put, rows},

@@ -1,5 +1,7 @@
 //! A missing checksum is detected, and a snapshot contains only validated pages of its own state.
 
+use std::assert_matches;
+
 use super::{simulated::SimulatedDisk, *};
 use crate::disk::Disk;
 
@@ -40,10 +42,7 @@ fn a_zeroed_sector_or_page_is_detected_on_open_and_when_reading_a_db_snapshot() 
             let open_result = open(&disk.content()).map(drop);
             let snapshot_result = read_in_chunks(&database.view(), 10_000).map(drop);
             for outcome in [open_result, snapshot_result] {
-                assert!(
-                    matches!(outcome, Err(BoltError::Damaged { .. })),
-                    "{offset}"
-                );
+                assert_matches!(outcome, Err(BoltError::Damaged { .. }), "{offset}");
             }
             disk.write(offset as u64, original).unwrap();
             detected += 1;
@@ -70,7 +69,7 @@ fn reading_a_db_snapshot_rejects_a_stale_page_with_a_valid_checksum() {
     node.encode_pages(page_id, 4096, &mut page);
     disk.write(page_id * 4096, &page).unwrap();
     let snapshot_result = read_in_chunks(&view, 1 << 20);
-    assert!(matches!(snapshot_result, Err(BoltError::Damaged { page, .. }) if page == page_id));
+    assert_matches!(snapshot_result, Err(BoltError::Damaged { page, .. }) if page == page_id);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::ops::{Bound, ControlFlow};
 
 use proptest::prelude::*;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 use super::{
     Rows,

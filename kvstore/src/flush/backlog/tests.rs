@@ -1,5 +1,7 @@
 //! Tests for which operations request a commit, and for what the flush thread does between commits.
 
+use std::assert_matches;
+
 use super::*;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -11,7 +13,7 @@ fn backlog_with_pending_change() -> Backlog {
         ..StoreConfig::new("unused")
     });
     enqueue(&backlog, Position::default(), Vec::new());
-    assert!(matches!(action(&backlog), Action::Wait(Some(_))));
+    assert_matches!(action(&backlog), Action::Wait(Some(_)));
     backlog
 }
 

@@ -1,5 +1,7 @@
 //! Reads and compactions of a single key's history.
 
+use std::assert_matches;
+
 use super::*;
 
 fn rev(main: i64) -> Revision {
@@ -135,7 +137,7 @@ fn a_final_tombstone_is_stored_inline_and_reads_like_any_other() {
         let deleted_at = Revision::new(7, sub);
         let mut inline = History::created(rev(2), RowShape::default());
         inline.delete(deleted_at);
-        assert!(matches!(inline.marks, Marks::One(_)));
+        assert_matches!(inline.marks, Marks::One(_));
         let mut materialized = inline.clone();
         materialized.materialize_final_tombstone();
         for history in [inline, materialized] {

@@ -1,7 +1,9 @@
 //! Audits random histories: a correct state has no mismatch, and a state that is missing an entry has one.
 
+use std::assert_matches;
+
 use bytes::Bytes;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use testkit::{raftpb, request};
 use transport_core::raftpb::Entry;
 
@@ -254,8 +256,5 @@ fn the_audit_detects_a_value_that_no_logged_txn_wrote_even_after_compaction() {
     let mut store = store();
     store.apply(&log("1")).unwrap();
     assert!(audit(&store, &log("1")).is_ok());
-    assert!(matches!(
-        audit(&store, &log("2")),
-        Err(Mismatch::Unwritten(3))
-    ));
+    assert_matches!(audit(&store, &log("2")), Err(Mismatch::Unwritten(3)));
 }

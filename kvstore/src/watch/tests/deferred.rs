@@ -1,6 +1,7 @@
 //! Tests of watchers that have no events in an oversized revision, or that wait for memory held by other streams.
 
 use std::{
+    assert_matches,
     pin::pin,
     task::{Context, Waker},
 };
@@ -51,10 +52,7 @@ fn watch_without_deletes(prefix: &str) -> WatchCreateRequest {
 
 fn open_stream(fixture: &Fixture, request: WatchCreateRequest) -> WatchStream {
     let stream = fixture.watch(request);
-    assert!(matches!(
-        stream.try_next().unwrap().content,
-        Content::Created
-    ));
+    assert_matches!(stream.try_next().unwrap().content, Content::Created);
     stream
 }
 

@@ -92,7 +92,7 @@ async fn propose(backend: &impl ServerBackend, name: Bytes) -> Result<Authentica
         .await?
     {
         Response::Authenticate(response) => Ok(response),
-        other => Err(unexpected_response_error(&other)),
+        _ => Err(unexpected_response_error("Authenticate")),
     }
 }
 

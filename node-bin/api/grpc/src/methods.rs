@@ -20,6 +20,7 @@
 
 use std::{net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
+use go_fmt::quoted;
 use http::{Request, Response, Uri};
 use kvstore::pb::method_table::Traffic;
 use node_admission::in_flight::{Account, Kind};
@@ -303,7 +304,7 @@ fn unknown_method_error(path: &str) -> ServerError {
                 format!("unknown service {service}")
             }
         }
-        None => format!("malformed method name: {path:?}"),
+        None => format!("malformed method name: {}", quoted(path)),
     };
     ServerError::Grpc(Code::Unimplemented, message)
 }

@@ -53,15 +53,6 @@ impl RpcType {
 /// Number of gRPC status codes.
 const CODE_COUNT: usize = 17;
 
-/// The label value for a status code, which is its name in grpc-go.
-fn code_name(number: usize) -> String {
-    match Code::from_i32(number as i32) {
-        Code::Ok => "OK".into(),
-        Code::Cancelled => "Canceled".into(),
-        other => format!("{other:?}"),
-    }
-}
-
 /// Latency histograms for one request type. As in etcd, the series are created by the first request.
 struct RequestLatency {
     recorder: SharedRecorder,
@@ -219,8 +210,8 @@ impl MethodMetrics {
         ];
         let [grpc_type, grpc_service, grpc_method] = labels;
         let handled = |code| {
-            let code = code_name(code);
-            let labels = [grpc_type, grpc_service, grpc_method, ("grpc_code", &code)];
+            let code = go_fmt::grpc_code_name(code as i32);
+            let labels = [grpc_type, grpc_service, grpc_method, ("grpc_code", code)];
             CALLS_HANDLED.counter(recorder, &labels)
         };
         let latency =

@@ -1,15 +1,11 @@
 //! Converts the state machine's result for a proposal into an RPC response.
 
-use kvstore::Response;
-
 use super::error::ServerError;
 
 /// The error for a state machine result that does not match the request.
-pub(crate) fn unexpected_response_error(response: &Response) -> ServerError {
-    let kind = format!("{response:?}");
-    let kind = kind.split('(').next().unwrap_or_default();
+pub(crate) fn unexpected_response_error(expected: &str) -> ServerError {
     ServerError::Other(format!(
-        "etcdserver: the result does not match the request: {kind}"
+        "etcdserver: the result does not match the request: expected {expected}"
     ))
 }
 
@@ -21,7 +17,9 @@ macro_rules! completed {
                 $backend.fill(&mut response.header);
                 Ok(response)
             }
-            other => Err($crate::outcome::unexpected_response_error(&other)),
+            _ => Err($crate::outcome::unexpected_response_error(stringify!(
+                $kind
+            ))),
         }
     };
 }

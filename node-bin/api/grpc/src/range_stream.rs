@@ -196,6 +196,8 @@ fn next_part_limit(key_count: i64, bytes: usize) -> i64 {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use kvstore::pb::mvccpb::KeyValue;
 
     use super::*;
@@ -285,10 +287,10 @@ mod tests {
             ..range_request(0)
         };
         for unsupported in [sorted, filtered] {
-            assert!(matches!(
+            assert_matches!(
                 check_order(&unsupported),
                 Err(ServerError::Grpc(Code::Unimplemented, _))
-            ));
+            );
         }
     }
 }

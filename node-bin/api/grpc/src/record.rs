@@ -12,6 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use go_fmt::grpc_code_name;
 use jiff::Timestamp;
 use kvstore::{
     is_read_only,
@@ -186,7 +187,7 @@ impl Record {
                     "response count" = response_count,
                     "response size" = response_bytes,
                     "request content" = self.format_request(),
-                    code = ?code,
+                    code = grpc_code_name(code.into()),
                     "request stats"
                 )
             }};

@@ -5,7 +5,6 @@
 //! Invariant: a status is written as grpc-go writes it, because some clients compare the raw bytes.
 
 use std::{
-    convert::Infallible,
     pin::Pin,
     sync::LazyLock,
     task::{Context, Poll, ready},
@@ -84,7 +83,7 @@ fn chunked_body(chunks: ChunkedResponse) -> ResponseBody {
             })
         },
     );
-    let body = StreamBody::new(frames.fuse().map(Ok::<_, Infallible>));
+    let body = StreamBody::new(frames.fuse().map(Ok::<_, !>));
     ResponseBody::Http(axum::body::Body::new(body))
 }
 

@@ -8,6 +8,7 @@
 use std::{iter, pin::pin, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
+use go_fmt::grpc_code_name;
 use kvstore::{
     auth::{Access, Identity},
     pb::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse, watch_request::RequestUnion},
@@ -200,5 +201,6 @@ impl Encode for WatchMessage<'_> {
 
 /// Formats an error the way etcd does when it rejects a watcher.
 fn cancel_reason(error: ServerError) -> String {
-    format!("rpc error: code = {:?} desc = {error}", error.code())
+    let code = grpc_code_name(error.code().into());
+    format!("rpc error: code = {code} desc = {error}")
 }

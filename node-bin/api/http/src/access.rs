@@ -13,6 +13,7 @@ use axum::{
     middleware::{Next, from_fn_with_state},
     response::Response,
 };
+use go_fmt::quoted;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use node_go::http::{error, foreign_origin, redirect_to_clean_path};
 use node_grpc::client_context::ClientInfo;
@@ -168,8 +169,10 @@ fn request_host(request: &Request) -> String {
 
 fn unknown_host_message(host: &str) -> String {
     format!(
-        "This member does not serve requests for the host name {host:?}.\n\
-         Either use TLS, or allow the name with --host-whitelist {host:?}.\n\
-         The rule keeps web pages from reaching a member through DNS rebinding (CVE-2018-5702)."
+        "This member does not serve requests for the host name {}.\n\
+         Either use TLS, or allow the name with --host-whitelist {}.\n\
+         The rule keeps web pages from reaching a member through DNS rebinding (CVE-2018-5702).",
+        quoted(host),
+        quoted(host)
     )
 }

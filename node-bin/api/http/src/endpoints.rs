@@ -10,6 +10,7 @@ use axum::{
     middleware,
     response::Response,
 };
+use go_fmt::quoted_list;
 use http::{HeaderValue, Method, StatusCode, header, request::Parts};
 use kvstore::{
     membership::json,
@@ -313,7 +314,10 @@ impl<S: ClientState> Endpoints<S> {
             .filter(|name| !checks.iter().any(|check| check.as_str() == **name))
             .collect();
         if !unknown_checks.is_empty() {
-            tracing::warn!(missing_health_checks = ?unknown_checks, "cannot exclude unknown health checks");
+            tracing::warn!(
+                missing_health_checks = %quoted_list(&unknown_checks),
+                "cannot exclude unknown health checks"
+            );
         }
         if has_failed {
             tracing::error!(

@@ -134,7 +134,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin, C: Fn() -> Traffic + Unpin> AsyncWrite f
 
 #[cfg(test)]
 mod tests {
-    use std::{convert::Infallible, future::pending, time::Duration};
+    use std::{future::pending, time::Duration};
 
     use http::Response;
     use hyper::{server::conn::http1, service::service_fn};
@@ -158,7 +158,7 @@ mod tests {
             }
             sleep(Duration::from_secs(60)).await;
             let response = Response::builder().header("connection", "close");
-            Ok::<_, Infallible>(response.body("healthy".to_owned()).unwrap())
+            Ok::<_, !>(response.body("healthy".to_owned()).unwrap())
         });
         let io = TokioIo::new(HalfClose::new(server, move || traffic));
         tokio::spawn(http1::Builder::new().serve_connection(io, service));

@@ -3,7 +3,7 @@
 //! Invariant: the HTTP connection and its WebSocket run in the same task, so they count once against the connection
 //! limit, and share a memory budget account and timeouts.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use axum::body::Body;
 use http::{Method, Request, StatusCode};
@@ -69,7 +69,7 @@ impl<B: ServerBackend> ClientPort<B> {
                 if response.status() == StatusCode::SWITCHING_PROTOCOLS {
                     *accepted_upgrade.lock() = upgrade;
                 }
-                Ok::<_, Infallible>(response)
+                Ok::<_, !>(response)
             }
         });
         let io = StallGuard::new(io, account.clone()).with_max_read_bytes(READ_BYTES_MAX);

@@ -5,6 +5,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use go_fmt::duration;
 use node_grpc::client_context::ClientInfo;
 use tokio::time::timeout;
 use transport_http::{HandshakeCause, HandshakeError, net::BoxIo, tls::Tls};
@@ -49,7 +50,10 @@ impl Security {
             (Protocol::Tls, Security::Tls(tls) | Security::Either(tls)) => {
                 let handshake = tls.accept(Box::new(io), remote.ip());
                 let connection = timeout(HANDSHAKE_TIMEOUT, handshake).await.map_err(|_| {
-                    let message = format!("no handshake within {HANDSHAKE_TIMEOUT:?}");
+                    let message = format!(
+                        "no handshake within {}",
+                        duration::format(HANDSHAKE_TIMEOUT)
+                    );
                     HandshakeError::new(HandshakeCause::Timeout, message)
                 })??;
                 client.is_secure = true;

@@ -149,7 +149,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for SniffedIo<T> {
 
 #[cfg(test)]
 mod tests {
-    use std::{convert::Infallible, time::Duration};
+    use std::time::Duration;
 
     use bytes::Bytes;
     use http::{Request, Response};
@@ -224,7 +224,7 @@ mod tests {
         let service = service_fn(move |request: Request<Incoming>| {
             let authority = request.uri().authority().unwrap().to_string();
             let _ = request_tx.send((request.uri().path().to_owned(), authority));
-            async { Ok::<_, Infallible>(Response::new(Empty::<Bytes>::new())) }
+            async { Ok::<_, !>(Response::new(Empty::<Bytes>::new())) }
         });
         let serve_future = async {
             let (_, sniffed) = sniff(server_io).await.unwrap();

@@ -4,7 +4,7 @@
 //! Invariant: the WebSocket library's read and write buffers each hold little more than `FRAME_BYTES_MAX`, because they
 //! are not charged to the in-flight budget.
 
-use std::{convert::Infallible, pin::pin, time::Duration};
+use std::{pin::pin, time::Duration};
 
 use axum::body::Body;
 use bytes::{Buf, Bytes};
@@ -85,7 +85,7 @@ pub(super) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
 /// Forwards the client's messages to the request body until the client closes. The library responds to pings itself.
 async fn receive(
     messages: impl Stream<Item = Result<Message, Error>>,
-    documents: mpsc::Sender<Result<Bytes, Infallible>>,
+    documents: mpsc::Sender<Result<Bytes, !>>,
 ) -> Result<CloseCode, Error> {
     let mut messages = pin!(messages);
     while let Some(message) = messages.next().await.transpose()? {

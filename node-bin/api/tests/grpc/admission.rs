@@ -12,7 +12,7 @@ use node_admission::{in_flight::InFlightOptions, offload::Offload};
 use node_api::grpc::frames;
 use node_host::listen::PeerListener;
 use prost::Message;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use testkit::{request, scrape};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex, split},

@@ -1,5 +1,7 @@
 //! Tests of the permissions that each method requires while auth is enabled.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use kvstore::{
@@ -199,7 +201,7 @@ async fn almost_every_method_needs_a_user() {
             "/v3lockpb.Lock/Unlock"
             | "/v3electionpb.Election/Proclaim"
             | "/v3electionpb.Election/Resign" => {
-                assert!(matches!(outcome, Err(ServerError::Other(_))), "{path}");
+                assert_matches!(outcome, Err(ServerError::Other(_)), "{path}");
                 continue;
             }
             // Methods that are not implemented.

@@ -1,6 +1,6 @@
 //! Tests of the connection limit with clients that read their responses slowly or not at all.
 
-use std::{io, time::Duration};
+use std::{assert_matches, io, time::Duration};
 
 use node_admission::{in_flight::InFlightOptions, offload::Offload};
 use node_api::client_port::ServerOptions;
@@ -269,10 +269,7 @@ async fn a_probe_is_served_among_clients_that_read_slowly_or_never() {
                 probe.read_body(Duration::ZERO).await
             })
             .await;
-            assert!(
-                matches!(probe_result, Ok(Ok(()))),
-                "{protocol:?}: {probe_result:?}"
-            );
+            assert_matches!(probe_result, Ok(Ok(())), "{protocol:?}: {probe_result:?}");
             drop((probe, slow_clients));
             network.server.stop().await;
         }

@@ -1,6 +1,7 @@
 //! Tests of the rules for streaming RPCs, with a service that echoes its requests.
 
 use std::{
+    assert_matches,
     future::poll_fn,
     sync::{Arc, atomic::Ordering::SeqCst},
     time::Duration,
@@ -113,11 +114,8 @@ async fn a_stream_that_requires_a_leader_fails_when_the_leader_is_lost() {
     let fixture = Fixture::new();
     let mut require_leader_stream = fixture.open(WATCH, &[("hasleader", "true")]).unwrap();
     let mut plain_stream = fixture.open(WATCH, &[]).unwrap();
-    assert!(matches!(
-        next(&mut require_leader_stream).await,
-        Next::Messages(_)
-    ));
-    assert!(matches!(next(&mut plain_stream).await, Next::Messages(_)));
+    assert_matches!(next(&mut require_leader_stream).await, Next::Messages(_));
+    assert_matches!(next(&mut plain_stream).await, Next::Messages(_));
     fixture.member.leader.store(0, SeqCst);
     assert_eq!(
         final_error(&mut require_leader_stream).await,

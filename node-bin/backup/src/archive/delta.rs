@@ -138,6 +138,8 @@ pub fn decode_delta<'a>(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const NAME: Name = Name::Info(HistoryId(1));
@@ -169,7 +171,7 @@ mod tests {
     fn a_write_that_is_too_long_or_leaves_a_hole_is_rejected() {
         for (offset, length) in [(0, u32::MAX), (101, 0), (u64::MAX, 1)] {
             let decoded = Decoder::new(NAME, 100).decode(&header(offset, length), |_, _| Ok(()));
-            assert!(matches!(decoded, Err(BackupError::Corrupt { .. })));
+            assert_matches!(decoded, Err(BackupError::Corrupt { .. }));
         }
     }
 }

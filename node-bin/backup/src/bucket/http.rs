@@ -6,6 +6,7 @@
 use std::{error::Error, fmt, io, path::PathBuf, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
+use go_fmt::duration;
 use http::{HeaderValue, Method, Response, Uri, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::client::conn::http1::{self, SendRequest};
@@ -217,7 +218,7 @@ async fn exchange(
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("no response within {0:?}")]
+#[error("no response within {}", duration::format(*.0))]
 struct ResponseTimeout(Duration);
 
 async fn with_timeout<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T, BoxError> {

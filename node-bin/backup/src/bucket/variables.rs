@@ -14,7 +14,7 @@ pub(super) fn normalize_origin(variable: &'static str, text: &str) -> Result<Str
         variable,
         "must be http:// or https://, a host, and an optional port",
     ))?;
-    Ok(text.strip_suffix(port).unwrap_or(&text).into())
+    Ok(text.trim_suffix(port).into())
 }
 
 /// Normalises an endpoint like [`normalize_origin`], but allows a path, which is kept as it is.

@@ -1,10 +1,10 @@
 //! Histories of one cluster are compared with each other, and a mismatch stops `prune`.
 
-use std::fs;
+use std::{assert_matches, fs};
 
 use kvstore::{Request, pb::etcdserverpb::AuthUserAddRequest};
 use node_backup::{BackupError, ComparisonResult, Name, Target};
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use testkit::request;
 use transport_core::raftpb::EntryType;
 
@@ -51,9 +51,8 @@ fn assert_mismatch(bucket: &TestBucket, entry: u64) {
     for only_history in with_base.map(|history| Some(history.id)).chain([None]) {
         let comparisons = archive.compare_histories(only_history).unwrap();
         assert_eq!(comparisons.len(), 1, "{comparisons:?}");
-        assert!(
-            matches!(comparisons[0].result, ComparisonResult::Mismatch(BackupError::Mismatch { index, .. }) if index == entry),
-            "{comparisons:?}"
+        assert_matches!(
+            comparisons[0].result, ComparisonResult::Mismatch(BackupError::Mismatch { index, .. }) if index == entry
         );
     }
 }
@@ -87,9 +86,7 @@ async fn a_first_base_is_compared_with_the_final_state_of_the_previous_history()
         .await
         .send_history(&bucket, 1)
         .await;
-    assert!(
-        matches!(&comparison_results(&bucket)[..], [ComparisonResult::SameState(indexes)] if *indexes == [4])
-    );
+    assert_matches!(&comparison_results(&bucket)[..], [ComparisonResult::SameState(indexes)] if *indexes == [4]);
     assert_eq!(prune_warnings(&bucket), "");
 
     let bucket = TestBucket::new(true);
@@ -117,8 +114,8 @@ async fn segments_without_a_base_connect_two_histories() {
         }
         member.send_history(&bucket, 1).await;
         if value == "1000" {
-            assert!(
-                matches!(&comparison_results(&bucket)[..], [ComparisonResult::SameState(indexes)] if *indexes == [5])
+            assert_matches!(
+                &comparison_results(&bucket)[..], [ComparisonResult::SameState(indexes)] if *indexes == [5]
             );
         } else {
             assert_mismatch(&bucket, 5);
@@ -143,16 +140,16 @@ async fn keys_are_compared_across_missing_entries_and_a_compaction() {
         }
         member.send_history(&bucket, 1).await;
         if value == "1000" && is_compacted {
-            assert!(matches!(
+            assert_matches!(
                 comparison_results(&bucket)[..],
                 [ComparisonResult::SameUnchangedKeys(2)]
-            ));
+            );
             assert!(prune_warnings(&bucket).contains("only 2 unchanged keys"));
         } else if value == "1000" {
-            assert!(matches!(
+            assert_matches!(
                 comparison_results(&bucket)[..],
                 [ComparisonResult::SameKeys(3)]
-            ));
+            );
             assert!(prune_warnings(&bucket).contains("only the keys"));
         } else {
             assert_mismatch(&bucket, 4);
@@ -241,10 +238,10 @@ async fn only_different_members_may_have_different_password_hashes() {
         if second_id == 1 {
             assert_mismatch(&bucket, 3);
         } else {
-            assert!(matches!(
+            assert_matches!(
                 comparison_results(&bucket)[..],
                 [ComparisonResult::SameState(_)]
-            ));
+            );
         }
     }
 }
@@ -262,16 +259,13 @@ async fn a_corrupt_history_does_not_hide_a_mismatch_between_two_others() {
         .send_history(&bucket, 1)
         .await;
     let results = comparison_results(&bucket);
-    assert!(
-        matches!(
-            results[..],
-            [
-                ComparisonResult::Unknown(_),
-                ComparisonResult::Unknown(_),
-                ComparisonResult::Mismatch(_)
-            ]
-        ),
-        "{results:?}"
+    assert_matches!(
+        results[..],
+        [
+            ComparisonResult::Unknown(_),
+            ComparisonResult::Unknown(_),
+            ComparisonResult::Mismatch(_)
+        ]
     );
 }
 

@@ -1,6 +1,6 @@
 //! Exports from a bucket with deleted, truncated, swapped or corrupt objects. Each must fail or return the right data.
 
-use std::{fs, io::Write, ops::ControlFlow};
+use std::{assert_matches, fs, io::Write, ops::ControlFlow};
 
 use flate2::{Compression, GzBuilder};
 use node_backup::{BackupError, History, Identities, Name, Target};
@@ -121,7 +121,7 @@ async fn an_older_base_replaces_a_corrupt_one_but_a_missing_segment_is_fatal() {
     let log = archive.log(&bucket.newest_history(), 0, &mut |_| {
         ControlFlow::Continue(())
     });
-    assert!(matches!(log, Err(BackupError::Gap(4))));
+    assert_matches!(log, Err(BackupError::Gap(4)));
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 //! The fixture comes from a 0.1.2 member that was killed five times. Each process set `service/a` to its own number,
 //! from 0 to 4, and compacted. The last three histories start with a delta of the second history's base.
 
-use std::{fs, path::Path, process::Command, sync::Arc};
+use std::{assert_matches, fs, path::Path, process::Command, sync::Arc};
 
 use node_backup::{
     Archive, BackupError, ComparisonResult, Destination, History, HistoryId, Name, Target,
@@ -95,7 +95,7 @@ fn a_truncated_or_missing_parent_fails_its_deltas_and_stops_prune() {
             archive.plan_removals(FUTURE_CUTOFF).err(),
         ] {
             let error = error.unwrap();
-            assert!(matches!(error, BackupError::Corrupt { .. }), "{error}");
+            assert_matches!(error, BackupError::Corrupt { .. }, "{error}");
             assert!(
                 error.to_string().contains(&parent.id.to_string()),
                 "{error}"

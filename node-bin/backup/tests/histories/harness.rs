@@ -2,7 +2,6 @@
 
 use std::{
     cell::{Cell, RefCell},
-    convert::Infallible,
     fs,
     path::{Path, PathBuf},
     rc::Rc,
@@ -284,8 +283,7 @@ impl Member {
         let queue = sender.queue();
         let stop = CancellationToken::new();
         let applied_index = self.applied_index.clone();
-        let read_index =
-            move || std::future::ready(Ok::<_, Infallible>(applied_index.load(SeqCst)));
+        let read_index = move || std::future::ready(Ok::<_, !>(applied_index.load(SeqCst)));
         let task = tokio::spawn(sender.run(read_index, stop.clone()));
         self.running_sender = Some(RunningSender {
             queue,

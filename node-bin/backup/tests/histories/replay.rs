@@ -1,6 +1,6 @@
 //! Invariant 1: an export equals the state at that entry, or fails.
 
-use std::collections::BTreeMap;
+use std::{assert_matches, collections::BTreeMap};
 
 use bytes::Bytes;
 use kvstore::{
@@ -12,7 +12,7 @@ use kvstore::{
     salvage::ApplyRules,
 };
 use node_backup::{BackupError, Target};
-use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use testkit::request;
 use transport_core::raftpb::{ConfChangeType, EntryType};
 
@@ -185,10 +185,7 @@ async fn exports_equal_the_recorded_states_under_any_settings() {
             Target::Revision(0),
             Target::Revision(9999),
         ] {
-            assert!(
-                matches!(export(out_of_range), Err(BackupError::OutOfRange { .. })),
-                "{out_of_range:?}"
-            );
+            assert_matches!(export(out_of_range), Err(BackupError::OutOfRange { .. }));
         }
         assert!(history.bases.len() >= 3);
         assert_eq!(archive.verify(&history).unwrap().uncompared.len(), 1);

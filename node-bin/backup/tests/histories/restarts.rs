@@ -1,6 +1,6 @@
 //! Tests with several histories of one member: what can be exported after a restart, by index and by time.
 
-use std::{cell::Cell, fs, rc::Rc};
+use std::{assert_matches, cell::Cell, fs, rc::Rc};
 
 use kvstore::{Request, pb::etcdserverpb::LeaseGrantRequest, salvage::ApplyRules};
 use node_backup::{BackupError, History, Name, Progress, Target, Verdict};
@@ -126,7 +126,7 @@ async fn histories_without_an_early_base_are_joined_with_adjacent_histories() {
     // Without a later base, the join cannot be verified.
     remove_bases(&bucket, &last, usize::MAX);
     let result = export(&archive, &second, Target::End);
-    assert!(matches!(result, Err(BackupError::NoBase(_))));
+    assert_matches!(result, Err(BackupError::NoBase(_)));
 }
 
 #[tokio::test]
@@ -207,7 +207,7 @@ async fn an_export_by_time_includes_only_earlier_entries() {
         }
     }
     let early_result = export_at(&two_histories[1], entries[3].0);
-    assert!(matches!(early_result, Err(BackupError::TooEarly(_))));
+    assert_matches!(early_result, Err(BackupError::TooEarly(_)));
     let late_error = export_at(&two_histories[0], entries[5].0)
         .unwrap_err()
         .to_string();
@@ -219,10 +219,7 @@ async fn an_export_by_time_includes_only_earlier_entries() {
     let first = Name::Segment(two_histories[0].id, two_histories[0].segments[0].0);
     fs::remove_file(bucket.path(first)).unwrap();
     let [history, _] = histories(&bucket);
-    assert!(matches!(
-        export_at(&history, entries[1].0),
-        Err(BackupError::Gap(3))
-    ));
+    assert_matches!(export_at(&history, entries[1].0), Err(BackupError::Gap(3)));
 }
 
 #[tokio::test]
@@ -245,7 +242,7 @@ async fn exporting_a_time_before_a_base_fails_if_its_segments_are_missing() {
         &bucket.newest_history(),
         Target::At(time_ms),
     );
-    assert!(matches!(exported, Err(BackupError::Gap(3))));
+    assert_matches!(exported, Err(BackupError::Gap(3)));
 }
 
 #[tokio::test]

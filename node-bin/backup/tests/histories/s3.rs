@@ -17,7 +17,7 @@ use kvstore::{
     pb::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction},
 };
 use node_backup::Target;
-use rand::{RngCore, SeedableRng, rngs::SmallRng};
+use rand::{Rng, SeedableRng, rngs::SmallRng};
 use testkit::request;
 
 use self::mock_s3::{CREDENTIALS, MockResponse, MockS3, Request, Variables, error_response};

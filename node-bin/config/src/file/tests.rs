@@ -1,6 +1,6 @@
 //! Tests of the configuration file.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use super::*;
 
@@ -45,7 +45,7 @@ fn a_non_breaking_space_is_reported() {
     }
     let text = "peer-transport-security: # a\u{a0}b\n\u{a0}\u{a0}cert-file: x";
     let warnings = parse("f.yml", text.as_bytes()).unwrap().warnings;
-    assert!(matches!(&warnings[..], [only] if only.starts_with(cause)));
+    assert_matches!(&warnings[..], [only] if only.starts_with(cause));
 }
 
 #[test]
@@ -131,10 +131,7 @@ fn wrong_types_are_rejected() {
         "max-txn-ops: -1",
         "peer-transport-security: x",
     ] {
-        assert!(
-            matches!(read_text(text), Err(LoadError::Invalid(_))),
-            "{text}"
-        );
+        assert_matches!(read_text(text), Err(LoadError::Invalid(_)), "{text}");
     }
     let Err(LoadError::Terminal(message)) = read_text("listen-peer-urls: foo") else {
         panic!("a URL without scheme is accepted");

@@ -13,7 +13,7 @@ const POLLS_PER_REMINDER: u64 = 12;
 
 /// Updates the metrics until the future is dropped. `prefix` is the common prefix of the files' flag names.
 pub(super) async fn export_validity(tls: Tls, prefix: &str, recorder: SharedRecorder) {
-    for poll in 1_u64.. {
+    for poll in 1..u64::MAX {
         for (file, validity) in tls.validity_periods().await {
             let flag = format!("{prefix}{file}");
             for (metric, time) in [

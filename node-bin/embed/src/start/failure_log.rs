@@ -4,6 +4,7 @@
 
 use std::{fmt::Display, fs, io, path::Path};
 
+use go_fmt::quoted_list;
 use node_config::{Audience, Config, cluster::ClusterError, discovery::Discovery, srv::SrvError};
 use node_member_core::bootstrap::boot::BootError;
 use raft_node::{
@@ -88,7 +89,7 @@ fn log_boot_error(config: &Config, cause: &BootError, error: &StartError) {
             if let Some(Discovery::Service(service)) = &config.discovery {
                 tracing::warn!(
                     discovery_token = service.token,
-                    discovery_endpoints = ?service.endpoints,
+                    discovery_endpoints = %quoted_list(&service.endpoints),
                     %error,
                     "failed to bootstrap; discovery token was already used"
                 );

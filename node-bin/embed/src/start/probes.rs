@@ -3,7 +3,7 @@
 //! A kubelet stops its startup probe after the first success. If this process has responded to probes before, only the
 //! liveness probe remains, whose timeout is too short for opening a large database.
 
-use std::{convert::Infallible, future::pending, io, os::fd::AsFd, sync::Arc};
+use std::{future::pending, io, os::fd::AsFd, sync::Arc};
 
 use node_api::healing_probes::serve_status;
 use node_config::Config;
@@ -20,7 +20,7 @@ pub(super) fn serve(
     config: &Config,
     ports: &Ports,
     metrics: &Metrics,
-) -> impl Future<Output = Infallible> + use<> {
+) -> impl Future<Output = !> + use<> {
     let stop = CancellationToken::new();
     let server = (early_probes == EarlyProbes::Respond).then(|| {
         let listeners = ports.listeners.metrics.iter().filter_map(|listener| {

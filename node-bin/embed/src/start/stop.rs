@@ -3,6 +3,7 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
+use go_fmt::quoted_list;
 use node_go::url;
 use node_member_core::{backend::ServerBackend, error::MemberError};
 use node_upkeep::tasks::ShutdownReason;
@@ -26,8 +27,8 @@ impl Running {
             tracing::info!(
                 name = config.name,
                 data_dir = %config.data_dir.display(),
-                advertise_peer_urls = ?url::strings(&config.advertise_peer_urls),
-                advertise_client_urls = ?url::strings(&config.advertise_client_urls),
+                advertise_peer_urls = %quoted_list(url::strings(&config.advertise_peer_urls)),
+                advertise_client_urls = %quoted_list(url::strings(&config.advertise_client_urls)),
                 "{message}"
             );
         };

@@ -15,6 +15,7 @@ use base64::{
     alphabet::URL_SAFE,
     engine::general_purpose::{GeneralPurpose, NO_PAD},
 };
+use go_fmt::{quoted, quoted_list};
 use node_go::duration;
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
@@ -74,7 +75,7 @@ impl JwtTokens {
         let unknown = options.iter().map(|(name, _)| &name[..]);
         let unknown: Vec<&str> = unknown.filter(|name| !OPTIONS.contains(name)).collect();
         if !unknown.is_empty() {
-            tracing::warn!(keys = ?unknown, "unknown JWT options");
+            tracing::warn!(keys = %quoted_list(&unknown), "unknown JWT options");
         }
         let read_key_file = |name| {
             let read =
@@ -84,14 +85,14 @@ impl JwtTokens {
             Ok::<_, String>(contents.filter(|contents| !contents.is_empty()))
         };
         let ttl = match option("ttl") {
-            Some(text) => duration::parse(text).ok_or(format!("invalid ttl {text:?}"))?,
+            Some(text) => duration::parse(text).ok_or(format!("invalid ttl {}", quoted(text)))?,
             None => DEFAULT_TTL,
         };
         let private = read_key_file("priv-key")?;
         let public = read_key_file("pub-key")?;
         let name = option("sign-method").ok_or("sign-method is missing")?;
-        let method =
-            SigningMethod::find(name).ok_or(format!("sign-method {name:?} is not supported"))?;
+        let method = SigningMethod::find(name)
+            .ok_or(format!("sign-method {} is not supported", quoted(name)))?;
         let keys = Keys::new(method, private.as_deref(), public.as_deref())
             .map_err(|error| format!("sign-method {name}: {error}"))?;
         Ok(JwtTokens {

@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::RwLock;
-use rand::{Rng, distr::Alphabetic};
+use rand::{RngExt, distr::Alphabetic};
 
 /// The token TTL if `--auth-token-ttl` is 0.
 const DEFAULT_TTL: Duration = Duration::from_secs(300);

@@ -266,7 +266,7 @@ async fn with_typed_error<T>(future: impl Future<Output = Result<T>>) -> Result<
 
 /// Strips the optional `Bearer` prefix from a token.
 pub fn bare_token(value: &[u8]) -> &[u8] {
-    value.strip_prefix(b"Bearer ").unwrap_or(value)
+    value.trim_prefix(b"Bearer ")
 }
 
 /// Marks an HTTP request that arrived over TLS. If client certificates are required, the client presented a valid one.

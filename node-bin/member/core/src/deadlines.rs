@@ -9,6 +9,7 @@
 
 use std::{
     future::poll_fn,
+    mem::DropGuard,
     pin::{Pin, pin},
     sync::atomic::{AtomicBool, Ordering::SeqCst},
     task::Poll,
@@ -37,13 +38,18 @@ pub struct Deadlines {
 impl Deadlines {
     /// Drives the ticker while there are requests. Runs until the future is dropped.
     pub async fn tick(&self) {
+        let wake_requests = || self.ticks.all().for_each(Notify::notify_waiters);
         loop {
             self.start_ticker.notified().await;
-            let guard = TickGuard(self);
+            // When the ticker stops, the waiting requests must create their own timers.
+            let _stop = DropGuard::new((), |()| {
+                self.is_ticking.store(false, SeqCst);
+                wake_requests();
+            });
             self.is_ticking.store(true, SeqCst);
             for _ in 0..TICKS_PER_RUN {
                 sleep(TICK).await;
-                guard.wake_requests();
+                wake_requests();
             }
         }
     }
@@ -70,22 +76,6 @@ impl Deadlines {
         }
         // Boxed so that the timer does not enlarge the future of every request.
         Box::pin(timeout_at(deadline, request)).await.ok()
-    }
-}
-
-/// Wakes all waiting requests when the ticker stops, so that they create their own timers.
-struct TickGuard<'a>(&'a Deadlines);
-
-impl TickGuard<'_> {
-    fn wake_requests(&self) {
-        self.0.ticks.all().for_each(Notify::notify_waiters);
-    }
-}
-
-impl Drop for TickGuard<'_> {
-    fn drop(&mut self) {
-        self.0.is_ticking.store(false, SeqCst);
-        self.wake_requests();
     }
 }
 

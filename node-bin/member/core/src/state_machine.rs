@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use go_fmt::quoted_list;
 use kvstore::{
     Image, Response, SideEffect, Store,
     membership::{MembershipError, MembershipEvent},
@@ -199,7 +200,8 @@ impl KvStateMachine {
         match event {
             MembershipEvent::Added { id, urls, learner } => {
                 tracing::info!(
-                    local_member_id = %self.options.local, added_peer_id = %id, added_peer_peer_urls = ?urls,
+                    local_member_id = %self.options.local, added_peer_id = %id,
+                    added_peer_peer_urls = %quoted_list(urls),
                     added_peer_is_learner = learner, "added member"
                 );
                 if *id != self.options.local {

@@ -459,6 +459,8 @@ fn move_into_subdir(dir: &Path, names: &[String], stem: &str) -> io::Result<Opti
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -487,14 +489,11 @@ mod tests {
             assert!(wal_dir.join(format!(".{name}")).join(&segment).exists());
         }
         assert!(wal_dir.join("backup.wal.d").exists() && !data_dir.has_wal());
-        assert!(matches!(
+        assert_matches!(
             data_dir.check_free_space(1 << 62),
             Err(HealError::NoRoom { .. })
-        ));
+        );
         std::os::unix::fs::symlink(&wal_dir, data.join("member")).unwrap();
-        assert!(matches!(
-            data_dir.check_free_space(0),
-            Err(HealError::Immovable(_))
-        ));
+        assert_matches!(data_dir.check_free_space(0), Err(HealError::Immovable(_)));
     }
 }

@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeSet,
-    convert::Infallible,
     fmt, fs,
     io::{self, Read},
     path::{Path, PathBuf},
@@ -168,7 +167,7 @@ impl ListFile {
 
     /// Rereads the file forever. Contents take effect only once two consecutive reads agree, because a file that is
     /// being written in place can look like a valid, shorter list.
-    pub(super) async fn poll(&self) -> Infallible {
+    pub(super) async fn poll(&self) -> ! {
         let mut previous = self.read().await;
         // The first delay is shorter, because every startup has to wait for it.
         sleep(self.interval / 4).await;

@@ -4,7 +4,7 @@
 //! ID they expect at this address, and their own URLs. Such a request suggests which members to query, and shows that
 //! the expected member's peer URL leads to this process. It does not prove anyone's identity.
 
-use std::{collections::BTreeMap, convert::Infallible, future::pending, time::Duration};
+use std::{collections::BTreeMap, future::pending, time::Duration};
 
 use futures_util::{FutureExt, StreamExt, future::join_all, stream};
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -90,7 +90,7 @@ impl PassiveListener {
         listeners: Vec<PeerListener>,
         urls: &[Url],
         tls: Option<Tls>,
-    ) -> Infallible {
+    ) -> ! {
         let accept_loops = listeners
             .into_iter()
             .zip(urls)

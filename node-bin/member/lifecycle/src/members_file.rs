@@ -25,7 +25,7 @@ mod reconcile;
 mod root_user;
 mod rules;
 
-use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
+use std::{future::pending, sync::Arc, time::Duration};
 
 use http::{Method, StatusCode};
 use node_config::healing::MembersFileConfig;
@@ -88,7 +88,7 @@ impl MembersFile {
     }
 
     /// Keeps the list up to date until the future is dropped.
-    pub(super) async fn poll_file(&self) -> Infallible {
+    pub(super) async fn poll_file(&self) -> ! {
         self.file.poll().await
     }
 

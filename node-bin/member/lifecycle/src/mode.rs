@@ -1,6 +1,6 @@
 //! The interface between the process and the mode in which its membership is managed.
 
-use std::{convert::Infallible, future::pending, sync::Arc};
+use std::{future::pending, sync::Arc};
 
 use node_config::Config;
 use node_host::listen::PeerListener;
@@ -73,7 +73,7 @@ impl MembershipMode {
     }
 
     /// Runs for the lifetime of the process, and keeps the list of members up to date.
-    pub async fn run_in_background(&self) -> Infallible {
+    pub async fn run_in_background(&self) -> ! {
         match self {
             MembershipMode::MembersFile(mode) => mode.poll_file().await,
             MembershipMode::Static | MembershipMode::SelfHealing(_) => pending().await,

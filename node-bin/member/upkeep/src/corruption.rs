@@ -10,6 +10,7 @@ mod rules;
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use go_fmt::duration;
 use kvstore::{Reader, membership::Member, mvcc::KeyValueHash, pb::etcdserverpb::AlarmType};
 use node_config::features;
 use node_member_core::{
@@ -103,7 +104,10 @@ pub async fn check_at_start(
     local_id: MemberId,
     timeout: Duration,
 ) -> Result<(), Inconsistent> {
-    tracing::info!(local_member_id = %local_id, timeout = ?timeout, "starting initial corruption check");
+    tracing::info!(
+        local_member_id = %local_id, timeout = %duration::format(timeout),
+        "starting initial corruption check"
+    );
     if count_mismatches(client, reader, local_id, timeout).await? > 0 {
         return Err(Inconsistent::Differs(local_id));
     }
@@ -172,7 +176,10 @@ pub async fn compare_periodically(member: Arc<RunningMember>) {
     let Some(interval) = member.config.corrupt_check_time else {
         return;
     };
-    tracing::info!(local_member_id = %member.id(), ?interval, "enabled corruption checking");
+    tracing::info!(
+        local_member_id = %member.id(), interval = %duration::format(interval),
+        "enabled corruption checking"
+    );
     let mut ticks = ticks(interval);
     loop {
         ticks.tick().await;
@@ -244,7 +251,8 @@ pub async fn compare_compactions(member: Arc<RunningMember>) {
 /// the revision up to which everything is checked.
 async fn check_compactions(member: &RunningMember, checked_revision: i64) -> i64 {
     tracing::info!(
-        local_member_id = %member.id(), timeout = ?member.config.request_timeout(), "starting compact hash check"
+        local_member_id = %member.id(), timeout = %duration::format(member.config.request_timeout()),
+        "starting compact hash check"
     );
     let mut hashes = member.reader.compaction_hashes();
     hashes.retain(|hash| hash.revision > checked_revision);

@@ -4,6 +4,7 @@
 use std::{future::pending, time::Duration};
 
 use bytes::Bytes;
+use go_fmt::quoted_list;
 use kvstore::pb::etcdserverpb::{
     Member, MemberListRequest, MemberListResponse, PutRequest, RangeRequest,
 };
@@ -132,7 +133,7 @@ async fn sync(cluster: &Client) -> Result<(), Error> {
         .flat_map(|member| member.client_urls)
         .collect();
     if cluster.set_endpoints(&endpoints)? {
-        tracing::info!(?endpoints, "set etcd endpoints by autoSync");
+        tracing::info!(endpoints = %quoted_list(&endpoints), "set etcd endpoints by autoSync");
     }
     Ok(())
 }

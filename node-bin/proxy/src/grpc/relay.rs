@@ -6,7 +6,7 @@
 //! - Data that a member may send before the client reads it counts against the in-flight memory budget.
 //! - Nothing is sent after the RPC's deadline.
 
-use std::{convert::Infallible, future::poll_fn, sync::LazyLock, task::Poll, time::Duration};
+use std::{future::poll_fn, sync::LazyLock, task::Poll, time::Duration};
 
 use axum::{body::Body, extract::Request, response::Response};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -249,7 +249,7 @@ pub(super) fn respond(messages: Messages, deadline: Option<Instant>) -> Response
         let trailers = response::trailers(status.code(), status.message());
         Some((Frame::trailers(trailers), None))
     });
-    let frames = frames.fuse().map(Ok::<_, Infallible>);
+    let frames = frames.fuse().map(Ok::<_, !>);
     let mut response = Response::new(Body::new(StreamBody::new(frames)));
     let grpc = HeaderValue::from_static("application/grpc");
     response.headers_mut().insert(header::CONTENT_TYPE, grpc);

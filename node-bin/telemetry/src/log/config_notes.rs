@@ -8,7 +8,7 @@ use crate::secrets;
 pub fn announce(notes: &[Note], args: &[String]) {
     notes.iter().for_each(log_note);
     let args = secrets::redact_args(args);
-    tracing::info!(?args, "Running: ");
+    tracing::info!(args = %serde_json::json!(args), "Running: ");
 }
 
 /// Logs warnings about likely mistakes in the configuration file.

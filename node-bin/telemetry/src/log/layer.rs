@@ -6,7 +6,7 @@ use std::thread::{self, ThreadId};
 
 use jiff::Timestamp;
 use node_config::{LogConfig, LogFormat, LogLevel};
-use parking_lot::RwLock;
+use parking_lot::RecursiveRwLock;
 use tracing::{Event, Level, Metadata, Subscriber, level_filters::LevelFilter};
 use tracing_subscriber::layer::{Context, Layer};
 
@@ -17,7 +17,7 @@ use super::{line::LogLine, writer::Writer};
 const WORKSPACE_CRATE_PREFIXES: [&str; 4] = ["node", "kvstore", "raft", "transport"];
 
 /// The thread that has called [`mark_exiting`].
-static EXITING_THREAD: RwLock<Option<ThreadId>> = RwLock::new(None);
+static EXITING_THREAD: RecursiveRwLock<Option<ThreadId>> = RecursiveRwLock::new(None);
 
 /// Discards all further lines except this thread's fatal ones. The reason for an exit is then the last line of the log,
 /// even though other threads are still running.
@@ -73,7 +73,7 @@ impl<S: Subscriber> Layer<S> for ZapLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let line = LogLine::new(event, Timestamp::now());
         // Hold the lock until the line is queued, so that it cannot end up after the final one.
-        let exiting = EXITING_THREAD.read_recursive();
+        let exiting = EXITING_THREAD.read();
         if exiting.is_some_and(|id| !line.is_fatal() || id != thread::current().id()) {
             return;
         }

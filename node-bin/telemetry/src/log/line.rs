@@ -159,7 +159,7 @@ impl LogFields {
 impl Visit for LogFields {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         let text = format!("{value:?}");
-        // The `Debug` form of a string list is valid JSON, so log it as a list, as zap does.
+        // `tracing` has no list type, so events format their lists as JSON. Log them as lists, as zap does.
         let is_list = text.starts_with('[') && field.name() != "message";
         let list = if is_list {
             serde_json::from_str(&text).ok()

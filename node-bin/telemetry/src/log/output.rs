@@ -148,9 +148,7 @@ impl RotatingFile {
         let (stem, extension) = self.name_parts();
         let is_rotated = |path: &PathBuf| {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            let time = name
-                .strip_prefix(&format!("{stem}-"))
-                .and_then(|rest| rest.strip_suffix(&extension));
+            let time = name.strip_circumfix(&format!("{stem}-"), &extension);
             time.is_some_and(|time| {
                 time.len() == 26 && time.starts_with(|c: char| c.is_ascii_digit())
             })

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use go_fmt::quoted_list;
 use kvstore::Reader;
 use node_config::{
     Config, features, overlooked_data,
@@ -27,8 +28,8 @@ pub fn configuring(config: &Config, has_member: bool) {
     }
     let peers = &config.listen_peer_urls;
     let clients = &config.listen_client_urls;
-    tracing::info!(listen_peer_urls = ?url::strings(peers), "configuring peer listeners");
-    tracing::info!(listen_client_urls = ?url::strings(clients), "configuring client listeners");
+    tracing::info!(listen_peer_urls = %quoted_list(url::strings(peers)), "configuring peer listeners");
+    tracing::info!(listen_client_urls = %quoted_list(url::strings(clients)), "configuring client listeners");
 }
 
 /// Logs the settings before the member starts. `is_initialized` is whether the data directory already holds a member.
@@ -37,7 +38,7 @@ pub fn starting(config: &Config, is_initialized: bool) {
         tracing::info!(LocalAddr = %address, "setting member local address");
     } else if config.features.in_effect(&features::SET_MEMBER_LOCAL_ADDR) {
         tracing::warn!(
-            advertise_peer_urls = ?url::strings(&config.advertise_peer_urls),
+            advertise_peer_urls = %quoted_list(url::strings(&config.advertise_peer_urls)),
             "unable to set a member local address due to lack of suitable local addresses"
         );
     }
@@ -86,7 +87,7 @@ pub fn restored(
             %cluster_id,
             %local_member_id,
             recovered_remote_peer_id = %member.id,
-            recovered_remote_peer_urls = ?member.peer_urls,
+            recovered_remote_peer_urls = %quoted_list(&member.peer_urls),
             recovered_remote_peer_is_learner = member.is_learner,
             "recovered/added member from store"
         );
@@ -121,11 +122,11 @@ pub fn enabled_capabilities(version: Version) {
 pub fn serving(config: &Config, id: MemberId) {
     tracing::info!(
         local_member_id = %id,
-        initial_advertise_peer_urls = ?url::strings(&config.advertise_peer_urls),
-        listen_peer_urls = ?url::strings(&config.listen_peer_urls),
-        advertise_client_urls = ?url::strings(&config.advertise_client_urls),
-        listen_client_urls = ?url::strings(&config.listen_client_urls),
-        listen_metrics_urls = ?url::strings(&config.listen_metrics_urls),
+        initial_advertise_peer_urls = %quoted_list(url::strings(&config.advertise_peer_urls)),
+        listen_peer_urls = %quoted_list(url::strings(&config.listen_peer_urls)),
+        advertise_client_urls = %quoted_list(url::strings(&config.advertise_client_urls)),
+        listen_client_urls = %quoted_list(url::strings(&config.listen_client_urls)),
+        listen_metrics_urls = %quoted_list(url::strings(&config.listen_metrics_urls)),
         "now serving peer/client/metrics"
     );
     for url in &config.listen_peer_urls {

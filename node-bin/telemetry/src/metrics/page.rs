@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, env, fs};
 
-use transport_core::metrics::{Buckets, Metric};
+use transport_core::metrics::{Buckets, Kind, Metric};
 
 use super::{declared, declared_metrics};
 
@@ -109,9 +109,16 @@ fn row(metric: &Metric) -> String {
         [first, .., last] => format!(", {} buckets from {first} to {last}", bounds.len()),
         _ => String::new(),
     };
-    let kind = format!("{:?}{buckets}", metric.kind).to_lowercase();
+    let kind = match metric.kind {
+        Kind::Counter => "counter",
+        Kind::Gauge => "gauge",
+        Kind::Histogram => "histogram",
+    };
     let name = metric.name;
-    format!("| `{name}`{labels} | {kind} | {} |\n", description(metric))
+    format!(
+        "| `{name}`{labels} | {kind}{buckets} | {} |\n",
+        description(metric)
+    )
 }
 
 fn list_item(metric: &Metric) -> String {

@@ -3,7 +3,7 @@
 use std::{fs, path::Path};
 
 use kvstore::pb::etcdserverpb::TxnRequest;
-use rand::{RngCore, SeedableRng, rngs::SmallRng};
+use rand::{Rng, SeedableRng, rngs::SmallRng};
 use rustix::process::Signal;
 use testkit::request;
 

@@ -23,7 +23,7 @@ use raft_node::{
     snap::Snapshotter,
     wal::{Metadata, Prepare, Wal, WalOptions},
 };
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use testkit::{raftpb, request};
 use transport_core::{
     ClusterId, MemberId,

@@ -46,7 +46,7 @@ pub enum ClientError {
     #[error("the command did not finish within --command-timeout={}", duration::format(*.0))]
     Timeout(Duration),
     /// The member stopped sending data.
-    #[error("the member has sent nothing for {0:?}")]
+    #[error("the member has sent nothing for {}", duration::format(*.0))]
     Stalled(Duration),
     /// The command was interrupted by a signal.
     #[error("interrupted")]

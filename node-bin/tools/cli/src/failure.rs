@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
+use go_fmt::quoted;
 use node_client::Error;
 
 use crate::{ToolError, client::ClientError, values, wrap::fit_terminal};
@@ -103,7 +104,8 @@ pub fn usage_failure(error: clap::Error) -> Failure {
         ErrorKind::InvalidSubcommand => {
             let name = context(ContextKind::InvalidSubcommand);
             let message = format!(
-                "unknown command {name:?} for \"etcdctl\"\nRun 'etcdctl --help' for usage."
+                "unknown command {} for \"etcdctl\"\nRun 'etcdctl --help' for usage.",
+                quoted(&name)
             );
             Failure::new(1, message)
         }

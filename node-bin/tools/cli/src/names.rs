@@ -45,7 +45,7 @@ pub fn escape_control_chars(text: &str) -> String {
 /// Decodes each `\xNN` in a command-line argument, and drops a final `*`.
 pub fn parse_prefix(argument: &[u8]) -> Vec<u8> {
     let digit = |byte: &u8| char::from(*byte).to_digit(16);
-    let mut rest = argument.strip_suffix(b"*").unwrap_or(argument);
+    let mut rest = argument.trim_suffix(b"*");
     let mut prefix = Vec::new();
     while let [first, after @ ..] = rest {
         if let [b'\\', b'x', high, low, after @ ..] = rest

@@ -1,41 +1,6 @@
-//! Quotes and unquotes strings using Go's escape sequences.
+//! Quotes words for a shell, and parses strings with Go's escape sequences.
 
-use std::{fmt::Write, iter};
-
-/// Quotes bytes like Go's `%q`.
-pub fn quoted(mut bytes: &[u8]) -> String {
-    let mut text = String::from("\"");
-    while !bytes.is_empty() {
-        let chunk = bytes.utf8_chunks().next();
-        let (valid, invalid) = chunk.map_or(("", bytes), |chunk| (chunk.valid(), chunk.invalid()));
-        for ch in valid.chars() {
-            match ch {
-                '"' | '\\' => text.extend(['\\', ch]),
-                '\x07' => text += "\\a",
-                '\x08' => text += "\\b",
-                '\x0b' => text += "\\v",
-                '\x0c' => text += "\\f",
-                '\n' => text += "\\n",
-                '\r' => text += "\\r",
-                '\t' => text += "\\t",
-                _ if is_printable(ch) => text.push(ch),
-                _ => {
-                    let code = u32::from(ch);
-                    // Writing to a string cannot fail.
-                    let _ = match code {
-                        0..0x80 => write!(text, "\\x{code:02x}"),
-                        0x80..0x1_0000 => write!(text, "\\u{code:04x}"),
-                        _ => write!(text, "\\U{code:08x}"),
-                    };
-                }
-            }
-        }
-        text.extend(invalid.iter().map(|byte| format!("\\x{byte:02x}")));
-        bytes = &bytes[valid.len() + invalid.len()..];
-    }
-    text.push('"');
-    text
-}
+use std::iter;
 
 /// Quotes a text as one shell word, replacing control characters with `?`.
 pub fn for_shell(word: &str) -> String {
@@ -57,11 +22,6 @@ pub fn bytes_for_shell(bytes: &[u8]) -> String {
         _ if bytes.iter().all(is_printable) => for_shell(&String::from_utf8_lossy(bytes)),
         _ => format!("$'{}'", bytes.escape_ascii()),
     }
-}
-
-/// Whether Go prints a character unescaped. Combining accents are not escaped.
-fn is_printable(ch: char) -> bool {
-    ch == '\'' || ['a', ch].iter().collect::<String>().escape_debug().count() == 2
 }
 
 /// Parses a quoted string with Go escapes at the start of `text`. Returns its value and the remaining input.
@@ -132,6 +92,8 @@ pub fn split_words(line: &str) -> Option<Vec<Vec<u8>>> {
 
 #[cfg(test)]
 mod tests {
+    use go_fmt::quoted;
+
     use super::*;
 
     #[test]

@@ -6,6 +6,7 @@ use std::{
 };
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
+use go_fmt::quoted;
 use http::header::InvalidHeaderValue;
 
 /// Says why `text` is not a decimal integer of the expected type.
@@ -17,7 +18,7 @@ pub fn not_a_number(text: &str, error: &ParseIntError) -> String {
         _ if text.parse::<i128>().is_ok() => "must not be negative",
         _ => "is not a whole number",
     };
-    format!("{text:?} {problem}")
+    format!("{} {problem}", quoted(text))
 }
 
 /// Says why `text` is not a hexadecimal ID.
@@ -31,7 +32,7 @@ pub fn not_an_id(text: &str, error: &ParseIntError) -> String {
         _ if text.starts_with("0x") => "must not start with 0x",
         _ => "is not a hexadecimal number",
     };
-    format!("{text:?} {problem}")
+    format!("{} {problem}", quoted(text))
 }
 
 /// Returns a message for an option value that a library has rejected, or `None` for any other error.

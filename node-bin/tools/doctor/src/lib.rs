@@ -199,7 +199,7 @@ impl Doctor {
         let metrics_urls =
             lenient::list(&node_go::list::items(&self.options.metrics_urls).join(","))
                 .map(|url| {
-                    let url = url.strip_suffix("/metrics").unwrap_or(url);
+                    let url = url.trim_suffix("/metrics");
                     // Unlike client URLs, metrics URLs usually do not use TLS.
                     node_client::endpoint::parse(url, false).map_err(Error::from)
                 })

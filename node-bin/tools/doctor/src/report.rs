@@ -175,14 +175,18 @@ fn add_findings(text: &mut String, findings: &[Finding]) {
 }
 
 fn add_heading(text: &mut String, finding: &Finding) {
-    let level = format!("{:<9}", format!("{:?}", finding.level).to_uppercase());
+    let level = match finding.level {
+        Level::Hint => "HINT     ",
+        Level::Warning => "WARNING  ",
+        Level::Problem => "PROBLEM  ",
+    };
     let summary = &finding.says;
     let id = finding.id;
     let available = width().saturating_sub(level.len() + id.len() + 3);
     let heading = if summary.chars().count() <= available {
         format!("{level}{summary:<available$} [{id}]")
     } else {
-        hanging_indent(&level, &format!("{summary} [{id}]"), width())
+        hanging_indent(level, &format!("{summary} [{id}]"), width())
     };
     let _ = writeln!(text, "{heading}");
 }

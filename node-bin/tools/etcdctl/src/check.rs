@@ -8,6 +8,7 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
+use go_fmt::quoted;
 use http::HeaderMap;
 use indicatif::ProgressBar;
 use kvstore::pb::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest};
@@ -125,10 +126,7 @@ pub(crate) async fn perf(cx: Context) -> Outcome {
         };
     }
     print(text + if has_passed { "PASS\n" } else { "FAIL\n" })?;
-    match has_passed {
-        true => Ok(()),
-        false => Err(Failure::new(1, "")),
-    }
+    has_passed.ok_or_else(|| Failure::new(1, ""))
 }
 
 pub(crate) async fn datascale(cx: Context) -> Outcome {
@@ -192,7 +190,8 @@ async fn prepare(cx: &Context) -> Outcome<(&'static [&'static str], u32, usize, 
     };
     if !cx.client.call(request).await?.kvs.is_empty() {
         let text = format!(
-            "prefix {prefix:?} has keys. Delete with 'etcdctl del --prefix {prefix}' first"
+            "prefix {} has keys. Delete with 'etcdctl del --prefix {prefix}' first",
+            quoted(prefix)
         );
         return Err(Failure::input(text));
     }

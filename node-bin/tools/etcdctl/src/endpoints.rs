@@ -3,6 +3,7 @@
 use std::{fmt::Display, time::Instant};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
+use go_fmt::quoted;
 use kvstore::{
     ApplyError,
     methods::Method,
@@ -13,7 +14,6 @@ use kvstore::{
 use node_cli::{
     client::{format_error_tersely, is_status, per_endpoint_clients},
     output,
-    quotes::quoted,
 };
 use node_client::Client;
 use node_go::duration;
@@ -141,10 +141,7 @@ pub(crate) async fn health(cx: Context) -> Outcome {
     if cx.format != Format::Simple {
         print_rows(&cx, "endpoint, health, took, error", endpoint_rows)?;
     }
-    match are_all_healthy {
-        true => Ok(()),
-        false => Err(Failure::new(1, "unhealthy cluster")),
-    }
+    are_all_healthy.ok_or_else(|| Failure::new(1, "unhealthy cluster"))
 }
 
 /// Reads a key, which requires a quorum, and lists the alarms. Returns the endpoint, the read latency and any error.

@@ -6,6 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use go_fmt::{duration, quoted};
 use kvstore::methods::Method;
 use kvstore::pb::{
     etcdserverpb::{
@@ -86,8 +87,9 @@ pub(crate) async fn delete(cx: Context) -> Outcome {
     if cx.args.positionals.len() > 1 && !cx.args.is_set(Switch::Range) {
         let [first, end] = [0, 1].map(|index| quoted_key(&cx.args.positional(index)));
         eprintln!(
-            "Warning: all keys from {first} up to {end} will be deleted in {RANGE_DELETE_DELAY:?}. Interrupt this \
-             command to keep them; --range skips this delay."
+            "Warning: all keys from {first} up to {end} will be deleted in {}. Interrupt this \
+             command to keep them; --range skips this delay.",
+            duration::format(RANGE_DELETE_DELAY)
         );
         sleep(RANGE_DELETE_DELAY).await;
     }
@@ -173,7 +175,8 @@ pub(crate) fn is_serializable(args: &Arguments) -> Outcome<bool> {
         "s" => Ok(true),
         "l" => Ok(false),
         other => Err(Failure::unsupported(format!(
-            "unknown consistency flag {other:?}"
+            "unknown consistency flag {}",
+            quoted(other)
         ))),
     }
 }

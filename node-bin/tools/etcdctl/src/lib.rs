@@ -44,6 +44,7 @@ use bytes::Bytes;
 use clap::{ArgMatches, Args, Command, FromArgMatches, ValueEnum, parser::ValueSource};
 use clap_complete::Shell;
 use futures_util::future::LocalBoxFuture;
+use go_fmt::quoted;
 use kvstore::{methods::Method, usage::GROUPS_MAX};
 use node_cli::{
     client::{Connection, LONG_TIMEOUT, SHORT_TIMEOUT},
@@ -326,7 +327,8 @@ fn parse_line(words: Vec<Vec<u8>>) -> Outcome<(&'static str, Arguments)> {
         .map(|name| String::from_utf8_lossy(name).into_owned());
     let name = name.unwrap_or_default();
     let entry = COMMANDS.iter().find(|entry| entry.name == name);
-    let entry = entry.ok_or_else(|| Failure::input(format!("unknown command {name:?}")))?;
+    let entry =
+        entry.ok_or_else(|| Failure::input(format!("unknown command {}", quoted(&name))))?;
     let command = lenient(entry.command(entry.name));
     let matches = command.try_get_matches_from(words.into_iter().map(OsString::from_vec));
     let matches = matches.map_err(usage_failure)?;
@@ -364,7 +366,8 @@ fn try_run(args: &[OsString]) -> Outcome {
     }
     let entry = COMMANDS.iter().find(|entry| entry.name == name);
     // Not expected to fail, because the parser is built from the same table.
-    let entry = entry.ok_or_else(|| Failure::new(1, format!("unknown command {name:?}")))?;
+    let entry =
+        entry.ok_or_else(|| Failure::new(1, format!("unknown command {}", quoted(&name))))?;
     match entry.run {
         Run::Local(run) => run(Arguments::new(entry, matches)?),
         Run::WithMembers(run) => run(prepare(entry, matches)?),
@@ -463,7 +466,10 @@ fn help(args: Arguments) -> Outcome {
     for word in &args.positionals {
         let Some(subcommand) = target.find_subcommand(OsStr::from_bytes(word)).cloned() else {
             let word = String::from_utf8_lossy(word);
-            return Err(Failure::new(1, format!("unknown command {word:?}")));
+            return Err(Failure::new(
+                1,
+                format!("unknown command {}", quoted(&*word)),
+            ));
         };
         target = subcommand;
     }
@@ -480,7 +486,8 @@ fn completion(args: Arguments) -> Outcome {
         Failure::new(
             1,
             format!(
-                "unknown shell {name:?}; expected one of {}",
+                "unknown shell {}; expected one of {}",
+                quoted(&name),
                 shells.join(", ")
             ),
         )

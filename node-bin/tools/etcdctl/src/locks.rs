@@ -6,6 +6,7 @@
 use std::{pin::pin, time::Duration};
 
 use bytes::Bytes;
+use go_fmt::quoted;
 use kvstore::{
     methods::Method,
     pb::etcdserverpb::{RangeRequest, RangeResponse},
@@ -29,7 +30,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) async fn lock(cx: Context) -> Outcome {
     let text = cx.args.option(Text::Timeout);
     let limit = duration::flag(text)
-        .map_err(|error| Failure::arguments(format!("bad --timeout {text:?} ({error})")))?;
+        .map_err(|error| Failure::arguments(format!("bad --timeout {} ({error})", quoted(text))))?;
     let ttl = cx.args.number(Number::Ttl);
     let command = &cx.args.positionals[1..];
     let ttl = if ttl > 0 { ttl } else { SESSION_TTL };

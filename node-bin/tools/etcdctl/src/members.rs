@@ -6,6 +6,7 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
+use go_fmt::quoted;
 use kvstore::{
     methods::Method,
     pb::etcdserverpb::{
@@ -15,9 +16,7 @@ use kvstore::{
         downgrade_request::DowngradeAction,
     },
 };
-use node_cli::{
-    client::per_endpoint_clients, init_log, names::escape_control_chars, output, quotes::quoted,
-};
+use node_cli::{client::per_endpoint_clients, init_log, names::escape_control_chars, output};
 use node_client::Client;
 
 use super::{

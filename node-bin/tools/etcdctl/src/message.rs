@@ -1,6 +1,7 @@
 //! Renders responses in the `json` and `fields` formats, using the message descriptors in [`schema`](node_schema).
 
 use base64::{Engine, engine::general_purpose::STANDARD};
+use go_fmt::quoted;
 use kvstore::{
     methods::Method as _,
     pb::etcdserverpb::{
@@ -9,7 +10,6 @@ use kvstore::{
         MemberRemoveRequest, MemberUpdateRequest, WatchRequest,
     },
 };
-use node_cli::quotes::quoted;
 use node_schema::{Field, Kind, Message, generated::api};
 use prost::{
     DecodeError, Message as _,

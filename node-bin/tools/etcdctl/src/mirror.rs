@@ -81,7 +81,7 @@ struct Mirror {
 
 impl Mirror {
     fn new_key(&self, key: &[u8]) -> Bytes {
-        let rest = key.strip_prefix(&*self.prefix).unwrap_or(key);
+        let rest = key.trim_prefix(&*self.prefix);
         [&self.new_prefix, rest].concat().into()
     }
 

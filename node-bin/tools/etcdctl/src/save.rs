@@ -6,6 +6,7 @@ use std::{io, path::PathBuf, thread, time::Instant};
 
 use bytes::Bytes;
 use clap::Args;
+use go_fmt::duration;
 use kvstore::{
     methods::Method,
     offline::{OfflineError, SnapshotFile},
@@ -89,7 +90,10 @@ impl Save {
             }
             (Err(_), Err(error)) => return Err(error.into()),
         };
-        tracing::info!(path = %path.display(), size = output::bytes(bytes), took = ?started.elapsed(), "saved snapshot");
+        tracing::info!(
+            path = %path.display(), size = output::bytes(bytes), took = %duration::format(started.elapsed()),
+            "saved snapshot"
+        );
         println!("Snapshot saved at {}", path.display());
         if !version.is_empty() {
             println!("Server version {version}");

@@ -9,6 +9,7 @@ use std::{collections::BTreeSet, env, time::Duration};
 
 use console::Term;
 use futures_util::future::join_all;
+use go_fmt::quoted;
 use kvstore::pb::nodebinpb::{LoadRequest, LoadResponse};
 use node_cli::{
     client::{SHORT_TIMEOUT, is_denied, is_unimplemented},
@@ -39,7 +40,8 @@ pub(super) fn top(mut prepared: PreparedCommand) -> Outcome {
         .filter(|window| (Duration::from_secs(1)..=WINDOW_MAX).contains(window));
     let window = window.ok_or_else(|| {
         Failure::arguments(format!(
-            "--last must be a duration between 1s and 15m, such as 5m, not {last:?}"
+            "--last must be a duration between 1s and 15m, such as 5m, not {}",
+            quoted(last)
         ))
     })?;
     let request = LoadRequest {

@@ -8,6 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
+use go_fmt::quoted;
 use kvstore::{
     methods::Method,
     pb::{
@@ -15,7 +16,7 @@ use kvstore::{
         mvccpb::Event,
     },
 };
-use node_cli::quotes::{quoted, split_words};
+use node_cli::quotes::split_words;
 use node_client::{Watch, keys::prefix};
 use tokio::sync::{mpsc, watch};
 
@@ -33,8 +34,8 @@ pub(crate) async fn watch(cx: Context) -> Outcome {
     let env_keys = env_keys.map(|name| env::var(name).unwrap_or_default());
     if env_keys[0].is_empty() && !env_keys[1].is_empty() {
         let message = format!(
-            "ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={:?}",
-            env_keys[1]
+            "ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={}",
+            quoted(&env_keys[1])
         );
         return Err(Failure::arguments(message));
     }
@@ -157,13 +158,13 @@ async fn run_command_for_event(event: &Event, revision: i64, command: &[Bytes]) 
     let kind = event.r#type().as_str_name();
     let variables = [
         ("ETCD_WATCH_REVISION", revision.to_string()),
-        ("ETCD_WATCH_EVENT_TYPE", format!("{kind:?}")),
+        ("ETCD_WATCH_EVENT_TYPE", quoted(kind)),
         ("ETCD_WATCH_KEY", quoted(&kv.key)),
         ("ETCD_WATCH_VALUE", quoted(&kv.value)),
     ];
     let result = child_process::run(command, variables, future::pending()).await;
     result.map_err(|failure| {
-        let quoted_args: Vec<String> = command.iter().map(|word| quoted(word)).collect();
+        let quoted_args: Vec<String> = command.iter().map(quoted).collect();
         eprintln!(
             "command [{}] error ({})",
             quoted_args.join(" "),

@@ -6,6 +6,7 @@
 use std::{path::PathBuf, sync::Arc};
 
 use clap::Args;
+use go_fmt::quoted;
 use kvstore::{
     offline::{self, OfflineError},
     pb::etcdserverpb::InternalRaftRequest,
@@ -96,7 +97,8 @@ impl Migrate {
 fn parse_target(text: &str) -> Result<Version, MigrateError> {
     let number = |part: &str| {
         let invalid = format!(
-            "failed to parse target version: strconv.ParseInt: parsing {part:?}: invalid syntax"
+            "failed to parse target version: strconv.ParseInt: parsing {}: invalid syntax",
+            quoted(part)
         );
         part.parse()
             .map_err(|_| MigrateError::InvalidTarget(invalid))
@@ -104,12 +106,18 @@ fn parse_target(text: &str) -> Result<Version, MigrateError> {
     let version = match text.split('.').collect::<Vec<_>>()[..] {
         [major, minor] => Version::new(number(major)?, number(minor)?, 0),
         _ => {
-            let message = format!("wrong target version format, expected \"X.Y\", got {text:?}");
+            let message = format!(
+                "wrong target version format, expected \"X.Y\", got {}",
+                quoted(text)
+            );
             return Err(MigrateError::InvalidTarget(message));
         }
     };
     if version < MIN_STORAGE_VERSION {
-        let message = format!("target version {text:?} not supported. Minimal \"3.5\"");
+        let message = format!(
+            "target version {} not supported. Minimal \"3.5\"",
+            quoted(text)
+        );
         return Err(MigrateError::InvalidTarget(message));
     }
     Ok(version)

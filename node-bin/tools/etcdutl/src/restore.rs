@@ -13,6 +13,7 @@ use std::{
 };
 
 use clap::Args;
+use go_fmt::{quoted_list, quoted_path};
 use kvstore::{
     membership::{Member, json},
     offline::{self, OfflineError, RestoreOptions},
@@ -51,10 +52,10 @@ pub(crate) enum RestoreError {
     #[error(transparent)]
     Cluster(#[from] ClusterError),
     /// The data directory is not empty.
-    #[error("data-dir {0:?} not empty or could not be read")]
+    #[error("data-dir {} not empty or could not be read", quoted_path(.0))]
     DataDir(PathBuf),
     /// The WAL directory is not empty.
-    #[error("wal-dir {0:?} exists")]
+    #[error("wal-dir {} exists", quoted_path(.0))]
     WalDir(PathBuf),
     /// The snapshot file is compressed, truncated or corrupt.
     #[error("{0}")]
@@ -288,7 +289,7 @@ fn create_member_dir(
     for member in &members {
         tracing::info!(
             cluster_id = %metadata.cluster_id, added_peer_id = %member.id,
-            added_peer_peer_urls = ?member.peer_urls, "added member"
+            added_peer_peer_urls = %quoted_list(&member.peer_urls), "added member"
         );
     }
     let encoded_members: Vec<_> = members

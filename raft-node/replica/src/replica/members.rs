@@ -101,9 +101,7 @@ impl<S: Application> Replica<S> {
         )
         .await;
         let is_elected = matches!(election_result.map(|current| current.is_ok()), Ok(true));
-        is_elected
-            .then_some(())
-            .ok_or(Error::new(ErrorKind::Timeout, true))
+        is_elected.ok_or(Error::new(ErrorKind::Timeout, true))
     }
 
     /// Transfers leadership if this member is the leader, so that the cluster does not have to wait for an election
@@ -248,9 +246,7 @@ impl<S: Application> Replica<S> {
             }
             unavailable.extend(report.is_none().then_some(voter.id));
         }
-        match voters.len() - unavailable.len() > voters.len() / 2 {
-            true => Ok(()),
-            false => Err(Rejection::NoMajority(unavailable)),
-        }
+        (voters.len() - unavailable.len() > voters.len() / 2)
+            .ok_or(Rejection::NoMajority(unavailable))
     }
 }

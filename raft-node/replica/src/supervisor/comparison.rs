@@ -7,6 +7,7 @@
 
 use std::{cmp::Ordering, collections::BTreeMap, mem, sync::atomic::Ordering::Relaxed};
 
+use go_fmt::quoted_list;
 use raft_node::MemberId;
 use tokio::time::{sleep, timeout};
 
@@ -80,7 +81,9 @@ impl<S: Application> Supervisor<S> {
             }
             if !differing_ids.is_empty() {
                 tracing::error!(
-                    local_member_id = %shared.id, index = last_comparison.local.index, different = ?differing_ids, standing = ?agreement, advice = DIVERGENCE_ADVICE,
+                    local_member_id = %shared.id, index = last_comparison.local.index,
+                    different = %quoted_list(differing_ids.iter().map(ToString::to_string)),
+                    standing = agreement.as_str(), advice = DIVERGENCE_ADVICE,
                     "the states of the members differ; check `apply` and `restore` for nondeterministic behavior"
                 );
             }

@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use go_fmt::duration;
 use raft_node::{Fault, MemberId, Role};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -106,7 +107,8 @@ impl<S: Application> Supervisor<S> {
             let is_done = wait_for_new_leader().await
                 || (self.node.status().role != Role::Leader && wait_for_new_leader().await);
             tracing::info!(
-                local_member_id = %self.shared.id, successor = %successor, is_done, took = ?started.elapsed(),
+                local_member_id = %self.shared.id, successor = %successor, is_done,
+                took = %duration::format(started.elapsed()),
                 cause, "attempted a leadership transfer"
             );
             excluded.push(successor);

@@ -1,7 +1,7 @@
 //! Tests of a cluster's initial state: supplied by the application, restored from a backup, or recovered from a
 //! surviving member.
 
-use std::fs;
+use std::{assert_matches, fs};
 
 use raft_node::disk::fault::{FaultDisk, Plan};
 use raft_node_replica::{Builder, Replica, ShutdownReason, StartError};
@@ -189,15 +189,11 @@ async fn quorum_loss_recovery_needs_the_newest_log_and_rejects_old_members() {
     let replica2 = start(new_member(2)).await;
     assert_eq!(read_list(&replica2).await, Vec::from_iter(0..30));
     let reason = with_timeout(replica1.wait_for_shutdown()).await;
-    assert!(
-        matches!(&reason, ShutdownReason::Failed(cause) if cause.contains("recovered")),
+    assert_matches!(&reason, ShutdownReason::Failed(cause) if cause.contains("recovered"),
         "{reason}"
     );
     let restart_result = old_member(3).start(List::default()).await;
-    assert!(
-        matches!(restart_result, Err(StartError::Replaced(_))),
-        "{restart_result:?}"
-    );
+    assert_matches!(restart_result, Err(StartError::Replaced(_)));
 
     retry_transient(async || replica2.add_learner(3, &members[2].1).await).await;
     let replica3 = builder(3, &root.path().join("new"))

@@ -1,6 +1,7 @@
 //! Tests of rejected starts: wiped, corrupt and mixed-up data directories, and invalid settings.
 
 use std::{
+    assert_matches,
     collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
@@ -58,18 +59,12 @@ async fn a_corrupt_or_foreign_directory_is_rejected_and_left_unchanged() {
     apply_range(&replica, 0..30).await;
     until(|| replica.status().snapshot_index > 20).await;
     let duplicate_member = builder(1, root.path()).listen(&members[1].1);
-    assert!(matches!(
-        start_error(duplicate_member).await,
-        StartError::InUse(_)
-    ));
+    assert_matches!(start_error(duplicate_member).await, StartError::InUse(_));
     replica.stop().await.unwrap();
 
     let intact_files = read_files(&dir);
     let other_member = Replica::builder(2, &dir).bootstrap(members.clone());
-    assert!(matches!(
-        start_error(other_member).await,
-        StartError::Mismatch(_)
-    ));
+    assert_matches!(start_error(other_member).await, StartError::Mismatch(_));
     let paths_with_suffix = |suffix: &str| {
         Vec::from_iter(
             intact_files
@@ -93,10 +88,7 @@ async fn a_corrupt_or_foreign_directory_is_rejected_and_left_unchanged() {
         paths.iter().for_each(|path| corrupt(path));
         let before = read_files(&dir);
         let error = start_error(member()).await;
-        assert!(
-            matches!(error, StartError::Damaged(_)),
-            "{paths:?}: {error}"
-        );
+        assert_matches!(error, StartError::Damaged(_), "{paths:?}: {error}");
         assert!(read_files(&dir) == before, "{error}");
         paths
             .iter()
@@ -144,10 +136,7 @@ async fn a_directory_from_a_failed_start_survives_a_power_loss() {
             fail_at: Some((1, io::ErrorKind::Other)),
             ..Plan::default()
         });
-        assert!(matches!(
-            start_error(builder_on(&disk)).await,
-            StartError::Io { .. }
-        ));
+        assert_matches!(start_error(builder_on(&disk)).await, StartError::Io { .. });
         let replica = start(builder_on(&disk)).await;
         apply_range(&replica, 0..1).await;
         let disk = disk.crash();
@@ -174,23 +163,17 @@ async fn a_wiped_member_is_rejected_whether_it_joins_or_bootstraps() {
 
     replica3.stop().await.unwrap();
     fs::remove_dir_all(root.join("3")).unwrap();
-    assert!(matches!(
-        start_error(joiner(3)).await,
-        StartError::LostData(_)
-    ));
+    assert_matches!(start_error(joiner(3)).await, StartError::LostData(_));
     assert!(!root.join("3").exists());
     retry_transient(async || replica1.remove(3).await).await;
-    assert!(matches!(start_error(joiner(3)).await, StartError::Removed));
+    assert_matches!(start_error(joiner(3)).await, StartError::Removed);
 
     // Member 1's bootstrap list names no other member, but member 2 connects to it.
     replica1.stop().await.unwrap();
     fs::remove_dir_all(root.join("1")).unwrap();
     assert_lost_data(initial_member).await;
     replica2.stop().await.unwrap();
-    assert!(matches!(
-        start_error(initial_member()).await,
-        StartError::LostData(_)
-    ));
+    assert_matches!(start_error(initial_member()).await, StartError::LostData(_));
 }
 
 /// Grows a cluster from member 1, stops it, and rebuilds member 1 on its own with one command. Then starts the other
@@ -264,15 +247,15 @@ async fn a_wiped_initial_member_is_rejected_and_a_removed_one_is_notified() {
     let dir = root.path().join("3");
     let moved_dir = root.path().join("aside");
     fs::rename(&dir, &moved_dir).unwrap();
-    assert!(matches!(
+    assert_matches!(
         start_error(with_long_timeout(3)).await,
         StartError::LostData(_)
-    ));
+    );
     let with_other_members = with_long_timeout(3).bootstrap(members[1..].to_vec());
-    assert!(matches!(
+    assert_matches!(
         start_error(with_other_members).await,
         StartError::Mismatch(_)
-    ));
+    );
 
     fs::rename(&moved_dir, &dir).unwrap();
     retry_transient(async || replicas[0].remove(3).await).await;
@@ -331,8 +314,7 @@ async fn a_member_of_an_earlier_cluster_is_rejected() {
         }
         let new_cluster = bootstrap_cluster(|id| member(id).cluster_name(name), &[1, 2]).await;
         let error = start_error(with_long_timeout(3).cluster_name(name)).await;
-        assert!(
-            matches!(&error, StartError::Mismatch(text) if text.contains(expected_message)),
+        assert_matches!(&error, StartError::Mismatch(text) if text.contains(expected_message),
             "{error}"
         );
         if name.is_empty() {
@@ -371,10 +353,7 @@ async fn a_wiped_member_that_starts_first_does_not_vote() {
     assert!(reason.to_string().contains("lost data"), "{reason}");
     assert_eq!(replica2.status().term, 1);
     assert!(replica2.stop().await.is_err());
-    assert!(matches!(
-        start_error(member(2)).await,
-        StartError::LostData(_)
-    ));
+    assert_matches!(start_error(member(2)).await, StartError::LostData(_));
 
     let _replica1 = start(member(1)).await;
     assert_eq!(read_list(&replica3).await, [0]);
@@ -442,10 +421,7 @@ async fn invalid_settings_are_reported_and_leave_no_directory() {
         .listen(first_url)
         .join(second_url)
         .election_timeout(Duration::from_secs(30));
-    assert!(matches!(
-        start_error(unlisted).await,
-        StartError::NotAdded(_)
-    ));
+    assert_matches!(start_error(unlisted).await, StartError::NotAdded(_));
     let error = start_error(new_builder().bootstrap([(1, second_url)]))
         .await
         .to_string();

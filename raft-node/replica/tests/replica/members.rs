@@ -1,6 +1,6 @@
 //! Tests of membership changes and leadership transfers.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use raft_node_replica::{
     Error, ErrorKind, MemberId, Rejection, Replica, ShutdownReason, testing::Cluster,
@@ -102,10 +102,10 @@ async fn impossible_or_unsafe_membership_changes_are_rejected() {
         "http://0.0.0.0:2380",
         "http://10.0.0.2:2380",
     ] {
-        assert!(matches!(
+        assert_matches!(
             rejection(async || replica1.add_learner(4, url).await).await,
             Rejection::Url(_)
-        ));
+        );
     }
     assert_eq!(
         rejection(async || replica1.promote(4).await).await,

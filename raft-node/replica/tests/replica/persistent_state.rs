@@ -4,7 +4,7 @@
 #[expect(dead_code, reason = "the test program `examples` runs its `main`")]
 mod sqlite;
 
-use std::fs;
+use std::{assert_matches, fs};
 
 use raft_node_replica::{OnDisk, Persistent, Replica, StartError};
 use rusqlite::types::Value;
@@ -61,10 +61,7 @@ async fn an_existing_database_can_seed_a_cluster_and_be_backed_up_and_recovered(
         .restore_from(path("backup"))
         .start(database("own"))
         .await;
-    assert!(
-        matches!(restore_result, Err(StartError::Mismatch(_))),
-        "{restore_result:?}"
-    );
+    assert_matches!(restore_result, Err(StartError::Mismatch(_)));
     let restored = || initial_member("second").restore_from(path("backup"));
     let recovered = || initial_member("third").recover_from(path("first/1"));
     let adopted = || initial_member("fourth").adopt_state();
@@ -97,10 +94,7 @@ async fn an_existing_database_can_seed_a_cluster_and_be_backed_up_and_recovered(
         .adopt_state()
         .start(database("killed"))
         .await;
-    assert!(
-        matches!(start_result, Err(StartError::Damaged(_))),
-        "{start_result:?}"
-    );
+    assert_matches!(start_result, Err(StartError::Damaged(_)));
 }
 
 #[tokio::test]
@@ -139,6 +133,6 @@ async fn a_database_is_sent_to_a_new_member_and_must_match_its_log() {
     fs::remove_dir_all(root.path().join("2")).unwrap();
     for (builder, id) in [(first_builder(), 1), (second_builder(), 2)] {
         let error = builder.start(database(id)).await.unwrap_err();
-        assert!(matches!(error, StartError::Damaged(_)), "{error}");
+        assert_matches!(error, StartError::Damaged(_), "{error}");
     }
 }

@@ -1,6 +1,6 @@
 //! Tests of members on real sockets: TLS, metrics and address changes.
 
-use std::fs;
+use std::{assert_matches, fs};
 
 use raft_node_replica::{StartError, declared_metrics};
 use rcgen::CertificateParams;
@@ -53,10 +53,7 @@ async fn members_with_tls_from_files_or_memory_reject_an_untrusted_peer() {
         .timeout(std::time::Duration::from_millis(1))
         .start(List::default())
         .await;
-    assert!(
-        matches!(start_result, Err(StartError::Unreachable(_))),
-        "{start_result:?}"
-    );
+    assert_matches!(start_result, Err(StartError::Unreachable(_)));
 }
 
 #[tokio::test]

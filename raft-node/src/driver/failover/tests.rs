@@ -3,7 +3,7 @@
 
 use std::{mem, ops::Range};
 
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use transport_core::raftpb::ConfState;
 
 use super::*;

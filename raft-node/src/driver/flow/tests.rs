@@ -1,4 +1,6 @@
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use std::assert_matches;
+
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use transport_core::MemberId;
 
 use super::*;
@@ -48,10 +50,7 @@ fn reads_cause_no_resends_to_a_follower_whose_disk_hangs() {
             harness.tick();
             (0..100).for_each(|_| receive_heartbeat_response(&mut harness));
             let sent = take_appends(&mut harness);
-            assert!(
-                matches!(&sent[..], [one] if one.entries.is_empty()),
-                "{sent:?}"
-            );
+            assert_matches!(&sent[..], [one] if one.entries.is_empty());
         }
     }
 }

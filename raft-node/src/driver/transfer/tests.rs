@@ -1,4 +1,4 @@
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use transport_core::{
     MemberId,
     raftpb::{ConfChangeType, ConfState, Entry, EntryType, MessageType as T},

@@ -2,7 +2,7 @@
 
 use std::mem;
 
-use rand::Rng;
+use rand::RngExt;
 use transport_core::{
     MemberId,
     raftpb::{Message, MessageType},

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::{MS, World};
 use crate::ProposeError;

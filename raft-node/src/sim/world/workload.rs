@@ -1,7 +1,7 @@
 //! Generates the simulation's client requests and faults.
 
 use rand::{
-    Rng,
+    RngExt,
     seq::{IndexedRandom, IteratorRandom},
 };
 use transport_core::{MemberId, raftpb::ConfChange};
@@ -92,7 +92,7 @@ impl World {
                     .extend(others.map(|id| (isolated.min(*id), isolated.max(*id))));
             }
             _ => {
-                let pair: Vec<u64> = ids.choose_multiple(&mut self.rng, 2).copied().collect();
+                let pair: Vec<u64> = ids.sample(&mut self.rng, 2).copied().collect();
                 if let [a, b] = pair[..] {
                     self.cut_links.insert((a.min(b), a.max(b)));
                 }

@@ -197,8 +197,6 @@ fn set_lock(file: &File, is_held: bool) -> Result<(), Errno> {
 /// Takes or releases an open file description lock on the entire file. rustix has no wrapper for this.
 #[cfg(target_os = "linux")]
 fn set_ofd_lock(file: &File, is_held: bool) -> Result<(), Errno> {
-    use std::os::fd::AsRawFd;
-
     use nix::{
         fcntl::{FcntlArg, fcntl},
         libc,
@@ -215,7 +213,7 @@ fn set_ofd_lock(file: &File, is_held: bool) -> Result<(), Errno> {
         l_len: 0,
         l_pid: 0,
     };
-    let result = fcntl(file.as_raw_fd(), FcntlArg::F_OFD_SETLK(&lock));
+    let result = fcntl(file, FcntlArg::F_OFD_SETLK(&lock));
     result
         .map(drop)
         .map_err(|error| Errno::from_raw_os_error(error as i32))

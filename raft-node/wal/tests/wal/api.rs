@@ -1,6 +1,6 @@
 //! Tests of the write-ahead log's public API.
 
-use std::{fs, io, os::unix::fs::PermissionsExt, path::Path, sync::Arc};
+use std::{assert_matches, fs, io, os::unix::fs::PermissionsExt, path::Path, sync::Arc};
 
 use raft_node_wal::{
     self as wal, Prepare, Wal, WalError, WalMetrics, WalOptions,
@@ -20,7 +20,7 @@ fn a_new_log_is_empty_and_starts_with_the_snapshot_at_zero() {
     assert!(!wal::exists(&*disk, dir()).expect("exists"));
     create(&disk, 4096).expect("create").close().expect("close");
     assert!(wal::exists(&*disk, dir()).expect("exists"));
-    assert!(matches!(create(&disk, 4096), Err(WalError::Exists { .. })));
+    assert_matches!(create(&disk, 4096), Err(WalError::Exists { .. }));
     let (_, replay) = open(&disk, 4096).expect("open");
     assert_eq!(replay.metadata, METADATA);
     assert_eq!(replay.snapshots, [snapshot(0, 0)]);
@@ -152,10 +152,10 @@ fn released_segments_are_removed_when_there_are_too_many() {
     let remaining = file_names(&disk);
     assert_eq!(remaining.len(), 2, "{remaining:?}");
     wal.close().expect("close");
-    assert!(matches!(
+    assert_matches!(
         Wal::open(disk.clone(), dir(), None, limited_options.clone()),
         Err(WalError::SegmentNotFound { .. })
-    ));
+    );
     assert_eq!(
         wal::snapshots(&*disk, dir()).expect("snapshots"),
         [snapshot(50, 1)]
@@ -173,22 +173,22 @@ fn open_starts_only_from_a_recorded_snapshot() {
     wal.save_snapshot(&snapshot(3, 1)).expect("save");
     wal.close().expect("close");
     let open_error = |start| Wal::open(disk.clone(), dir(), Some(start), options(4096)).err();
-    assert!(matches!(
+    assert_matches!(
         open_error(snapshot(2, 1)),
         Some(WalError::SnapshotNotFound { index: 2, term: 1 })
-    ));
-    assert!(matches!(
+    );
+    assert_matches!(
         open_error(snapshot(3, 2)),
         Some(WalError::SnapshotMismatch {
             index: 3,
             term: 2,
             found: 1
         })
-    ));
-    assert!(matches!(
+    );
+    assert_matches!(
         wal::verify(&*disk, dir(), Some(snapshot(3, 2))),
         Err(WalError::SnapshotMismatch { .. })
-    ));
+    );
     assert_eq!(
         wal::verify(&*disk, dir(), Some(snapshot(3, 1))).expect("verify"),
         state(1, 1, 3)
@@ -232,15 +232,12 @@ fn after_a_failed_write_or_sync_every_call_fails() {
             .append(None, &entries(1, 1..=1, 10))
             .and_then(|()| wal.sync())
             .expect_err("injected");
-        assert!(matches!(&error, WalError::Io { source, .. } if source.kind() == kind));
-        assert!(matches!(wal.sync(), Err(WalError::Failed)));
-        assert!(matches!(wal.append(None, &[]), Err(WalError::Failed)));
-        assert!(matches!(
-            wal.save_snapshot(&snapshot(0, 0)),
-            Err(WalError::Failed)
-        ));
-        assert!(matches!(wal.release_to(1), Err(WalError::Failed)));
-        assert!(matches!(wal.close(), Err(WalError::Failed)));
+        assert_matches!(&error, WalError::Io { source, .. } if source.kind() == kind);
+        assert_matches!(wal.sync(), Err(WalError::Failed));
+        assert_matches!(wal.append(None, &[]), Err(WalError::Failed));
+        assert_matches!(wal.save_snapshot(&snapshot(0, 0)), Err(WalError::Failed));
+        assert_matches!(wal.release_to(1), Err(WalError::Failed));
+        assert_matches!(wal.close(), Err(WalError::Failed));
     }
 }
 
@@ -278,7 +275,7 @@ fn a_failed_segment_preallocation_is_retried_when_needed() {
             disk.set_capacity(Some(4096));
             let error = wal.append(None, &entries(1, 2..=2, 3000));
             let error = error.expect_err("no segment");
-            assert!(matches!(&error, WalError::Full { .. }), "{error}");
+            assert_matches!(&error, WalError::Full { .. }, "{error}");
             disk.set_capacity(None);
         }
         wal.append(None, &entries(1, 2..=2, 3000))
@@ -303,10 +300,10 @@ fn the_real_disk_locks_files_and_sets_their_modes() {
     };
     let mut wal =
         Wal::create(disk.clone(), &dir, METADATA, background_options.clone()).expect("create");
-    assert!(matches!(
+    assert_matches!(
         Wal::open(disk.clone(), &dir, None, background_options.clone()),
         Err(WalError::Locked { .. })
-    ));
+    );
     let mode = |path: &Path| fs::metadata(path).expect("metadata").permissions().mode() & 0o777;
     assert_eq!(mode(&dir), 0o700);
     assert_eq!(mode(&temp_dir.path().join("member")), 0o700);
@@ -358,10 +355,7 @@ fn a_log_is_not_created_over_other_files() {
         .expect("write");
     disk.set_content(&wal_path("0.wal.broken"), b"evidence")
         .expect("write");
-    assert!(matches!(
-        create(&dyn_disk, 4096),
-        Err(WalError::Exists { .. })
-    ));
+    assert_matches!(create(&dyn_disk, 4096), Err(WalError::Exists { .. }));
     disk.remove(&wal_path("0.wal.broken")).expect("remove");
     create(&dyn_disk, 4096).expect("create");
     assert_eq!(file_names(&dyn_disk).len(), 1);

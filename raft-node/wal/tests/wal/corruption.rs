@@ -1,6 +1,6 @@
 //! Corrupt logs: a torn write is repaired, and any other corruption is rejected.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{assert_matches, path::PathBuf, sync::Arc};
 
 use proptest::prelude::*;
 
@@ -151,7 +151,7 @@ fn a_hole_in_synced_records_is_rejected_and_nothing_is_erased() {
         let dyn_disk: Arc<dyn Disk> = Arc::new(disk.clone());
         let before = disk.operations();
         let error = Wal::open(dyn_disk, dir(), None, options(32 << 10)).expect_err("a hole");
-        assert!(matches!(&error, WalError::Corrupt { file, .. } if *file == path));
+        assert_matches!(&error, WalError::Corrupt { file, .. } if *file == path);
         let text = error.to_string();
         assert!(
             text.contains("has a hole") && text.contains("restore a backup"),
@@ -257,10 +257,10 @@ fn a_torn_record_before_the_last_segment_is_corruption() {
     sample.disk.set_content(&first, &content).expect("restore");
     open(&dyn_disk, 2048).expect("open");
     sample.disk.remove(&first).expect("remove");
-    assert!(matches!(
+    assert_matches!(
         Wal::open(dyn_disk, dir(), None, options(2048)),
         Err(WalError::SegmentNotFound { .. })
-    ));
+    );
 }
 
 proptest! {

@@ -11,7 +11,7 @@ use raft_node_wal::{
         fault::{FaultDisk, Plan},
     },
 };
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use transport_core::raftpb::{Entry, HardState};
 
 use crate::support::{LogState, METADATA, Model, Origin, dir, entry, snapshot, state};

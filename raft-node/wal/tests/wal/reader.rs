@@ -1,7 +1,7 @@
 //! Tests of reading and retaining entries for followers. Whatever happened to a WAL, a reader either returns committed
 //! entries or fails.
 
-use std::sync::Arc;
+use std::{assert_matches, sync::Arc};
 
 use proptest::prelude::*;
 use raft_node_wal::{
@@ -9,7 +9,7 @@ use raft_node_wal::{
     disk::{Disk, fault::FaultDisk},
     reader::{Chunk, Query, Reader, Start, Unavailable},
 };
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use transport_core::raftpb::Entry;
 
 use crate::{
@@ -363,10 +363,7 @@ fn a_large_segment_is_scanned_in_steps() {
     assert!(reader.read(&member.disk, dir(), &query).unwrap().is_none());
     assert_eq!(member.read(&mut reader, &query).unwrap(), 2);
     query.total_bytes_max = 18 << 20;
-    assert!(matches!(
-        member.read(&mut reader, &query),
-        Err(Unavailable::TooLarge)
-    ));
+    assert_matches!(member.read(&mut reader, &query), Err(Unavailable::TooLarge));
 }
 
 #[test]
@@ -383,5 +380,5 @@ fn an_oversized_read_is_rejected_from_segment_sizes_without_a_scan() {
     // A single call could not scan this much data.
     query.total_bytes_max = 18 << 20;
     let result = Reader::new(CHUNK_BYTES).read(&member.disk, dir(), &query);
-    assert!(matches!(result, Err(Unavailable::TooLarge)));
+    assert_matches!(result, Err(Unavailable::TooLarge));
 }

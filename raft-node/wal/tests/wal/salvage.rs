@@ -1,6 +1,6 @@
 //! Tests of reading a corrupt log.
 
-use std::sync::Arc;
+use std::{assert_matches, sync::Arc};
 
 use raft_node_wal::{
     Wal,
@@ -49,7 +49,7 @@ fn entries_before_and_after_a_hole_are_found() {
     let log = salvage_after_loss(write, &["two"]);
     assert_eq!(committed(&log), [(2, 1), (2, 3)]);
     assert_eq!(log.uncommitted, [entry(2, 4, "four")]);
-    assert!(matches!(log.flaws[..], [(_, Defect::Hole(_))]), "{log:?}");
+    assert_matches!(log.flaws[..], [(_, Defect::Hole(_))]);
     let log = salvage_after_loss(write, &["four"]);
     assert!(log.uncommitted.is_empty() && matches!(log.flaws[..], [(_, Defect::End(_))]));
 }

@@ -1,6 +1,6 @@
 //! Snapshot files in etcd's format: they are saved atomically, and renamed if they are corrupt.
 
-use std::{io, path::Path, sync::Arc};
+use std::{assert_matches, io, path::Path, sync::Arc};
 
 use raft_node_wal::{
     WalSnapshot,
@@ -117,10 +117,7 @@ fn corrupt_files_are_renamed_and_an_older_one_is_used() {
     for length in 0..intact.len() {
         disk.set_content(path, &intact[..length]).expect("cut");
         let error = snap::read(&disk, path).expect_err("cut");
-        assert!(
-            matches!(error, SnapError::Broken { .. }),
-            "{length}: {error}"
-        );
+        assert_matches!(error, SnapError::Broken { .. }, "{length}: {error}");
     }
 }
 

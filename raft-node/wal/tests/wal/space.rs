@@ -1,5 +1,7 @@
 //! The log on a full or slow disk.
 
+use std::assert_matches;
+
 use raft_node_wal::{Prepare, Wal, WalError, WalOptions};
 use testkit::wait::eventually;
 
@@ -54,7 +56,7 @@ fn a_batch_larger_than_a_segment_waits_for_space_and_corrupts_nothing() {
     let batch = entries(1, 1..=4, 1_000_000);
     for _ in 0..3 {
         let result = wal.append(None, &batch);
-        assert!(matches!(result, Err(WalError::Full { .. })), "{result:?}");
+        assert_matches!(result, Err(WalError::Full { .. }));
     }
     disk.set_capacity(None);
     wal.append(None, &batch).expect("append");

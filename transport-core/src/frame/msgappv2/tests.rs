@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use bytes::BytesMut;
 
 use super::*;
@@ -36,7 +38,7 @@ fn input_that_crashes_etcd_is_a_stream_error() {
     let too_many = FrameError::Decode(DecodeError::TooManyEntries { count, bytes });
     assert_eq!(decode_error(&frame(COMPACT, &[count as u64])), too_many);
     let garbage = [&frame(FULL, &[2])[..], &[0xff, 0xff]].concat();
-    assert!(matches!(decode_error(&garbage), FrameError::Decode(_)));
+    assert_matches!(decode_error(&garbage), FrameError::Decode(_));
 }
 
 #[test]

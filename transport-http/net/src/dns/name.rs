@@ -51,5 +51,5 @@ pub(super) fn encode(name: &str) -> Option<Name<Vec<u8>>> {
 }
 
 fn without_root(name: &str) -> &str {
-    name.strip_suffix('.').unwrap_or(name)
+    name.trim_suffix('.')
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
-use rand::{Rng, RngCore, SeedableRng, rngs::SmallRng};
+use rand::{Rng, RngExt, SeedableRng, rngs::SmallRng};
 use transport_core::raftpb::Message;
 use transport_http::{SnapshotSink, SnapshotSource, SnapshotWriter};
 

@@ -15,7 +15,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use tokio_util::sync::CancellationToken;
 use turmoil::Sim;
 

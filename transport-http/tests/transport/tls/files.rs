@@ -1,6 +1,6 @@
 //! TLS files: which ones are rejected at startup, and what happens when they change.
 
-use std::{fs, os::unix::fs::PermissionsExt, sync::Arc, time::Duration};
+use std::{assert_matches, fs, os::unix::fs::PermissionsExt, sync::Arc, time::Duration};
 
 use testkit::authority::{Authority, LEAF, Leaf, TlsFiles};
 use tokio::net::TcpListener;
@@ -191,7 +191,7 @@ fn an_oversized_revocation_list_is_rejected() {
         ..files.settings()
     };
     let error = Tls::load(settings, &SharedRecorder::default()).unwrap_err();
-    assert!(matches!(error, TlsError::TooLarge { .. }), "{error}");
+    assert_matches!(error, TlsError::TooLarge { .. }, "{error}");
 }
 
 #[tokio::test]
@@ -243,11 +243,8 @@ async fn auto_tls_certificates_are_reused_and_trust_any_peer() {
     fs::write(path("key.pem"), "of a kind that cannot be used").unwrap();
     generate("a", 2).unwrap();
     assert_ne!(fs::read(path("cert.pem")).unwrap(), original_cert);
-    assert!(matches!(generate("c", 0), Err(TlsError::Validity)));
-    assert!(matches!(
-        generate("c", 291),
-        Err(TlsError::ValidityTooLong { .. })
-    ));
+    assert_matches!(generate("c", 0), Err(TlsError::Validity));
+    assert_matches!(generate("c", 291), Err(TlsError::ValidityTooLong { .. }));
 }
 
 #[test]

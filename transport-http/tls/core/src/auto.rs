@@ -82,7 +82,7 @@ fn write_error(path: &Path) -> impl FnOnce(io::Error) -> TlsError + use<> {
 }
 
 fn generate(dir: &Path, hosts: &[String], years: u32) -> Result<(), TlsError> {
-    let today = Timestamp::now().to_zoned(TimeZone::UTC).date();
+    let today = Timestamp::now().to_zoned_datetime(TimeZone::UTC).date();
     let expiry = today.saturating_add((i64::from(years) * 365).days());
     tracing::warn!("certificate-validity-bound-not-after" = %expiry, "automatically generate certificates");
     let mut params = CertificateParams::new(hosts)?;

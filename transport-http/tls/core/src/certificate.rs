@@ -31,16 +31,14 @@ impl CertificateNames {
     /// Whether the certificate is valid for a host name or IP address, following Go's `VerifyHostname`. A wildcard in
     /// `host` matches only the identical text.
     pub(super) fn matches_host(&self, host: &str) -> bool {
-        let bracketed = host
-            .strip_prefix('[')
-            .and_then(|host| host.strip_suffix(']'));
+        let bracketed = host.strip_circumfix('[', ']');
         if let Ok(host_ip) = bracketed.unwrap_or(host).parse::<IpAddr>() {
             return self
                 .ips
                 .iter()
                 .any(|ip| ip.to_canonical() == host_ip.to_canonical());
         }
-        let relative = host.strip_suffix('.').unwrap_or(host);
+        let relative = host.trim_suffix('.');
         let parent = relative.split_once('.').map(|(_, parent)| parent);
         let matches_name = |name: &str| match name.strip_prefix("*.").zip(parent) {
             Some((domain, parent)) => domain.eq_ignore_ascii_case(parent),

@@ -101,9 +101,7 @@ pub(super) fn check_purpose(
     let usages = &fields.usages;
     let is_allowed =
         usages.is_empty() || usages.contains(&required_usage) || usages.contains(&ANY_USAGE);
-    is_allowed
-        .then_some(())
-        .ok_or(ChainError::IncompatibleUsage)
+    is_allowed.ok_or(ChainError::IncompatibleUsage)
 }
 
 /// Go limits RSA public exponents to 31 bits, whereas ring and RustCrypto allow 33.
@@ -180,5 +178,5 @@ pub(super) fn check_chain(
         subordinate_names.push(&issuer.names);
     }
     let are_valid = policies::are_valid(leaf, intermediates);
-    are_valid.then_some(()).ok_or(ChainError::PolicyViolation)
+    are_valid.ok_or(ChainError::PolicyViolation)
 }

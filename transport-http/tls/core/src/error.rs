@@ -2,6 +2,8 @@
 
 use std::io;
 
+use go_fmt::quoted;
+
 /// Suffix of the error message for a certificate that this build does not support. It uses the feature names of the
 /// user-facing crates.
 pub(super) const NEEDS_FEATURE: &str = "needs the Cargo feature `tls` in place of `tls-light`";
@@ -69,7 +71,7 @@ pub enum TlsError {
         hostnames: String,
     },
     /// The string is not a known TLS version.
-    #[error("unexpected TLS version {0:?} (must be one of: TLS1.2, TLS1.3)")]
+    #[error("unexpected TLS version {} (must be one of: TLS1.2, TLS1.3)", quoted(.0))]
     Version(String),
     /// The minimum version is higher than the maximum version.
     #[error("min version ({min}) is greater than max version ({max})")]
@@ -83,10 +85,10 @@ pub enum TlsError {
     #[error("cipher suites cannot be configured when only TLS1.3 is enabled")]
     SuitesWithTls13,
     /// The string is not a known cipher suite.
-    #[error("unexpected TLS cipher suite {0:?}")]
+    #[error("unexpected TLS cipher suite {}", quoted(.0))]
     Suite(String),
     /// The cipher suite is supported by etcd but not by rustls.
-    #[error("TLS cipher suite {name:?} is not supported; choose among {supported}")]
+    #[error("TLS cipher suite {} is not supported; choose among {supported}", quoted(.name))]
     SuiteUnsupported {
         /// The suite.
         name: String,

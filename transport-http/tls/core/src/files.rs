@@ -75,10 +75,7 @@ impl FileContents {
         let name = names
             .map_err(|reason| certificate_error(&path, reason))?
             .common_name;
-        match name.is_empty() {
-            true => Ok(()),
-            false => Err(TlsError::CommonName { name, path }),
-        }
+        name.is_empty().ok_or(TlsError::CommonName { name, path })
     }
 
     /// Fails if a file appears to be only partly written. Loading just its complete PEM blocks could omit a CA that is

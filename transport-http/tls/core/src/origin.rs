@@ -11,6 +11,7 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream};
+use go_fmt::quoted;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use transport_http_net::{
@@ -194,7 +195,7 @@ fn mismatch_message(remote: IpAddr, names: &[String]) -> String {
         true => format!("; a wildcard is checked by reverse DNS, which {NEEDS_FEATURE}"),
         false => String::new(),
     };
-    let names: Vec<String> = names.iter().map(|name| format!("{name:?}")).collect();
+    let names: Vec<String> = names.iter().map(quoted).collect();
     format!(
         "tls: \"{remote}\" does not match any of DNSNames [{}]{advice}",
         names.join(" ")

@@ -233,7 +233,7 @@ fn alert_text(alert: AlertDescription) -> String {
         AlertDescription::InternalError => "internal error",
         AlertDescription::UnrecognisedName => "unrecognized name",
         AlertDescription::NoApplicationProtocol => "no application protocol",
-        other => return format!("{other:?}"),
+        other => return format!("alert({})", u8::from(other)),
     };
     text.into()
 }

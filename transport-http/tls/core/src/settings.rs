@@ -4,6 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
+use go_fmt::quoted;
 use rustls::{
     SupportedCipherSuite, SupportedProtocolVersion,
     crypto::{CryptoProvider, ring},
@@ -158,7 +159,7 @@ impl TlsSettings {
     }
 
     /// The cryptography provider with the allowed cipher suites.
-    #[allow(deprecated, reason = "ring lacks post-quantum key exchange")]
+    #[expect(deprecated, reason = "ring lacks post-quantum key exchange")]
     pub(super) fn provider(&self) -> Result<CryptoProvider, TlsError> {
         let mut provider = CryptoProvider {
             signature_verification_algorithms: ALGORITHMS,
@@ -234,12 +235,14 @@ fn display_path(path: &Option<PathBuf>) -> String {
 
 /// Formats a list like Go's `%q`.
 fn quote_list(items: &[String]) -> String {
-    let items: Vec<String> = items.iter().map(|item| format!("{item:?}")).collect();
+    let items: Vec<String> = items.iter().map(quoted).collect();
     format!("[{}]", items.join(" "))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn settings_with_files() -> TlsSettings {
@@ -357,7 +360,7 @@ mod tests {
         settings.cipher_suites = strings(&names[2..]);
         assert!(settings.check().is_ok());
         settings.max_version = Some(TlsVersion::V1_2);
-        assert!(matches!(settings.check(), Err(TlsError::NoSuite)));
+        assert_matches!(settings.check(), Err(TlsError::NoSuite));
     }
 
     #[test]

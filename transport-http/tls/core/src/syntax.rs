@@ -29,7 +29,7 @@ pub(super) fn decode_string(tag: u8, bytes: &[u8]) -> Option<String> {
 }
 
 fn decode_ucs2(bytes: &[u8]) -> Option<String> {
-    let units = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes).chunks(2);
+    let units = bytes.trim_suffix(&[0, 0]).chunks(2);
     let decode_unit = |unit: &[u8]| match u16::from_be_bytes(unit.try_into().ok()?) {
         // Unicode reserves these code points as noncharacters. Surrogates are rejected by `from_u32`.
         0xfdd0..=0xfdef | 0xfffe.. => None,
@@ -52,7 +52,7 @@ pub(super) fn is_domain(name: &str) -> bool {
 
 /// Like [`is_domain`], but allows a leading dot.
 pub(super) fn is_domain_constraint(name: &str) -> bool {
-    name != "." && is_domain(name.strip_prefix('.').unwrap_or(name))
+    name != "." && is_domain(name.trim_prefix('.'))
 }
 
 /// Whether the host of a URI is a domain, which name constraints can apply to.

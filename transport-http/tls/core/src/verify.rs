@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use go_fmt::{quoted, quoted_list};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
@@ -77,8 +78,10 @@ impl CertificateRules {
         Err(HandshakeError::new(
             HandshakeCause::Name,
             format!(
-                "client certificate authentication failed: common name {:?}, DNS names {:?} and addresses {:?} are not allowed",
-                names.common_name, names.dns, names.ips
+                "client certificate authentication failed: common name {}, DNS names {} and addresses {} are not allowed",
+                quoted(&names.common_name),
+                quoted_list(&names.dns),
+                quoted_list(names.ips.iter().map(ToString::to_string))
             ),
         ))
     }
@@ -91,7 +94,7 @@ fn check_server_name(certificate: &[u8], name: &ServerName<'_>) -> Result<(), Er
     if names.matches_host(&name.to_str()) {
         return Ok(());
     }
-    let dns = names.dns.iter().map(|name| name.escape_debug().to_string());
+    let dns = names.dns.iter().map(go_fmt::escaped);
     let ips = names.ips.iter().map(ToString::to_string);
     Err(CertificateError::NotValidForNameContext {
         expected: name.to_owned(),

@@ -2,7 +2,7 @@
 //!
 //! The first byte of each input is the chunk size in which the rest arrives. It must not affect the result.
 
-use std::{convert::Infallible, io, pin::pin};
+use std::{io, pin::pin};
 
 use bytes::Bytes;
 use futures_util::{FutureExt, stream};
@@ -49,7 +49,7 @@ fn messages(chunks: &[Bytes], encoding: &str) -> (Vec<Bytes>, bool) {
     let request = Request::builder().header("grpc-encoding", encoding);
     let (head, ()) = request.body(()).unwrap().into_parts();
     let frames = chunks.iter().cloned().map(Frame::data);
-    let body = StreamBody::new(stream::iter(frames.map(Ok::<_, Infallible>)));
+    let body = StreamBody::new(stream::iter(frames.map(Ok::<_, !>)));
     let mut reader = FrameReader::of_request(&head, body, BYTES_MAX);
     let mut decoded = Vec::new();
     loop {

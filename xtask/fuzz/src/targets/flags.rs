@@ -47,7 +47,7 @@ pub fn flags(data: &[u8]) {
 /// A line of `etcdctl txn` or `etcdctl watch --interactive`. Any bytes, once quoted, must be read back as one word.
 pub fn quoted_words(data: &[u8]) {
     quotes::split_words(&String::from_utf8_lossy(data));
-    let words = quotes::split_words(&quotes::quoted(data));
+    let words = quotes::split_words(&go_fmt::quoted(data));
     assert_eq!(words, Some(vec![data.to_vec()]));
 }
 

@@ -201,7 +201,7 @@ fn check_justified(
     let history = window.history;
     let before = &change.before;
     let after = &change.after;
-    let require = |condition: bool, rule| condition.then_some(()).ok_or(rule);
+    let require = |condition: bool, rule| condition.ok_or(rule);
     let is_listed = |member: &LoggedMember| machine_set >> member.machine & 1 == 1;
     let holds_list = |member: &LoggedMember| window.holds_list(member.machine, machine_set);
     let is_live = |member: &LoggedMember| {

@@ -10,7 +10,7 @@
 //! A member can only recognize a leftover or outdated volume if it reaches a peer when it starts. The operator therefore
 //! attaches those while no other fault is active, and their plans contain no other edits or data losses.
 
-use std::{convert::Infallible, time::Duration};
+use std::time::Duration;
 
 use kvstore::pb::etcdserverpb::StatusRequest;
 use tokio::time::{sleep, timeout};
@@ -200,7 +200,7 @@ impl Operator {
         client: &mut Client,
         machine: usize,
         membership_index: u64,
-    ) -> Infallible {
+    ) -> ! {
         loop {
             client.member = self.first_to_serve(&[machine]).await;
             let status = client.call(StatusRequest {}).await;

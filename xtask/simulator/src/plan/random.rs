@@ -20,7 +20,7 @@ mod restarts;
 mod scenarios;
 mod wal;
 
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::{
     CLOCK_RATES, Connections, Fault, Plan, Settings, Step, Strike, Task, Volume, What, Work,

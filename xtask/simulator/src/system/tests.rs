@@ -141,7 +141,6 @@ fn tokio_tasks_run_to_completion() {
 
 #[test]
 fn seed_determines_tokio_task_order() {
-    disable_aslr().unwrap();
     let orders = |seed: &str| {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args([

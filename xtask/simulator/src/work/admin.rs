@@ -15,7 +15,7 @@ use kvstore::{
     },
 };
 use node_bin::grpc::error::{Result, ServerError};
-use rand::Rng;
+use rand::RngExt;
 use testkit::request;
 
 use super::keys::{random_key, read_all};

@@ -8,7 +8,7 @@ use kvstore::pb::etcdserverpb::{
     compare::{CompareResult, TargetUnion},
 };
 use node_bin::grpc::error::Result;
-use rand::Rng;
+use rand::RngExt;
 use testkit::request;
 
 use crate::{

@@ -12,7 +12,7 @@ use kvstore::{
     },
 };
 use node_bin::grpc::error::Result;
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 

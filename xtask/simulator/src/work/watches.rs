@@ -6,7 +6,7 @@ use futures_util::TryStreamExt;
 use kvstore::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use node_bin::grpc::error::{Result, ServerError};
 use prost::Message;
-use rand::Rng;
+use rand::RngExt;
 use testkit::request;
 use tokio::time::timeout;
 

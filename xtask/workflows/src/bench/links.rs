@@ -20,7 +20,7 @@ use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kvstore::pb::etcdserverpb::{RangeRequest, TxnRequest};
-use rand::Rng;
+use rand::RngExt;
 use testkit::request::{self, put};
 use tokio::{
     io::{self, AsyncReadExt},

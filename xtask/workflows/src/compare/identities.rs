@@ -2,7 +2,7 @@
 //! servers.
 
 use kvstore::pb::etcdserverpb::AuthenticateResponse;
-use rand::{Rng, rngs::SmallRng, seq::IndexedRandom};
+use rand::{RngExt, rngs::SmallRng, seq::IndexedRandom};
 use testkit::request;
 
 use super::{

@@ -1,7 +1,7 @@
 //! Random keys from a small set, so that requests often hit the same key.
 
 use bytes::Bytes;
-use rand::{Rng, rngs::SmallRng, seq::IndexedRandom};
+use rand::{RngExt, rngs::SmallRng, seq::IndexedRandom};
 
 /// Keys and range ends. The first two are special: the empty key, and "up to the last key".
 const KEYS: [&[u8]; 11] = [

@@ -10,7 +10,7 @@ use kvstore::{
         PutRequest, RangeRequest, RequestOp, TxnRequest, compare::TargetUnion, request_op::Request,
     },
 };
-use rand::{Rng, rngs::SmallRng, seq::IndexedRandom};
+use rand::{RngExt, rngs::SmallRng, seq::IndexedRandom};
 use testkit::request;
 
 use super::keys::{random_key, random_range_end};

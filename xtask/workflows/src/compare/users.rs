@@ -10,7 +10,7 @@ use kvstore::pb::{
         AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
     },
 };
-use rand::{Rng, rngs::SmallRng, seq::IndexedRandom};
+use rand::{RngExt, rngs::SmallRng, seq::IndexedRandom};
 
 use super::{
     keys::{random_key, random_range_end},

@@ -70,7 +70,7 @@ impl Architecture {
     fn compile(&self, name: &str) -> Result<PathBuf> {
         let object = workspace::target_subdir("dist")?.join(format!("{name}-{}.o", self.name));
         let target = format!("-target {}-linux-musl", self.name);
-        let options = format!("-O3 -ffreestanding -c node-bin/dist/{name}.c -o");
+        let options = format!("-std=c23 -O3 -ffreestanding -c node-bin/dist/{name}.c -o");
         let compile = format!("cargo-zigbuild zig cc -- {target} {options}");
         workspace::run(workspace::command(&compile).arg(&object))?;
         Ok(object)

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, ops::ControlFlow, path::Path};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::bolt::{BoltError, Change, Database, Edit};
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use crate::{
     go_etcd::{self, GoEtcd},

@@ -66,8 +66,8 @@ fn downgrade_and_upgrade(
     move_leader(cluster, leader)?;
     enable_downgrade(cluster, etcd, 1)?;
     wait_for_version(cluster, "3.5.0")?;
-    for index in 0..cluster.members.len() {
-        wait_for_log_line(&cluster.members[index], "The server is ready to downgrade")?;
+    for member in &cluster.members {
+        wait_for_log_line(member, "The server is ready to downgrade")?;
     }
     // Downgrade the leader first, because it must still be the leader after the last member is downgraded.
     let mut order = [0, 1, ETCD_INDEX];

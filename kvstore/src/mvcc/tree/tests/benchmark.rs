@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, fs, hint::black_box, time::Instant};
 
-use rand::{Rng, SeedableRng, rngs::SmallRng, seq::SliceRandom};
+use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::SliceRandom};
 
 use super::Tree;
 use crate::mvcc::{

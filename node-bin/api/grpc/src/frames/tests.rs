@@ -1,5 +1,3 @@
-use std::convert::Infallible;
-
 use futures_util::stream;
 use http_body_util::StreamBody;
 use node_admission::in_flight::{InFlight, Kind};
@@ -9,7 +7,7 @@ use super::*;
 fn reader(
     chunks: Vec<&[u8]>,
     max_message_bytes: usize,
-) -> FrameReader<impl Body<Data = Bytes, Error = Infallible> + Unpin + use<>> {
+) -> FrameReader<impl Body<Data = Bytes, Error = !> + Unpin + use<>> {
     let frames: Vec<_> = chunks
         .into_iter()
         .map(|chunk| Ok(Frame::data(Bytes::copy_from_slice(chunk))))
@@ -104,7 +102,7 @@ async fn errors_for_invalid_requests_match_grpc_go() {
 
 #[tokio::test(start_paused = true)]
 async fn a_message_that_stays_incomplete_times_out() {
-    let first = stream::iter([Ok::<_, Infallible>(Frame::data(Bytes::from_static(&[0])))]);
+    let first = stream::iter([Ok::<_, !>(Frame::data(Bytes::from_static(&[0])))]);
     let body = StreamBody::new(stream::StreamExt::chain(first, stream::pending()));
     assert_eq!(
         FrameReader::new(body, 300).next().await,
@@ -114,7 +112,7 @@ async fn a_message_that_stays_incomplete_times_out() {
 
 #[tokio::test(start_paused = true)]
 async fn only_unary_requests_time_out_before_their_first_byte() {
-    let silent_body = || StreamBody::new(stream::pending::<Result<Frame<Bytes>, Infallible>>());
+    let silent_body = || StreamBody::new(stream::pending::<Result<Frame<Bytes>, !>>());
     assert_eq!(
         FrameReader::new(silent_body(), 300).only().await,
         Err(timeout_error())
@@ -132,7 +130,7 @@ async fn an_exhausted_memory_budget_rejects_a_large_request_but_not_a_small_one(
     let read = async |length: u32| {
         let body = framed(length, &vec![7; length as usize]);
         let chunks = body.chunks(1000).map(Bytes::copy_from_slice);
-        let chunks = chunks.map(|chunk| Ok::<_, Infallible>(Frame::data(chunk)));
+        let chunks = chunks.map(|chunk| Ok::<_, !>(Frame::data(chunk)));
         let body = StreamBody::new(stream::iter(chunks));
         let mut reader = FrameReader::of_request(&head, body, 1 << 20);
         reader.only().await.map(|message| message.len())

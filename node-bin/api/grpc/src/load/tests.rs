@@ -3,7 +3,7 @@
 use std::{collections::HashMap, fmt::Debug, hash::Hash, net::Ipv4Addr, thread};
 
 use proptest::prelude::{ProptestConfig, proptest};
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 use super::{
     sketch::{Counter, KEYS_MAX},

@@ -3,8 +3,6 @@
 //! The error objects of etcd 3.5 have different fields from those of 3.6, and some clients rely on those fields to tell
 //! errors apart.
 
-use std::convert::Infallible;
-
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::stream;
@@ -52,7 +50,7 @@ impl ErrorFormat {
     /// Builds the response for a streaming RPC that failed before its first message.
     pub(super) fn stream_response(self, error: &ServerError) -> Response<Body> {
         // Like every line of a stream, it is sent as a chunk.
-        let line = stream::iter([Ok::<_, Infallible>(self.error_line(error))]);
+        let line = stream::iter([Ok::<_, !>(self.error_line(error))]);
         let head: Response<Body> = build_response(http_status(error.code()), JSON, Bytes::new());
         head.map(|_| Body::from_stream(line))
     }

@@ -12,6 +12,7 @@ use base64::{
     engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig},
 };
 use bytes::Bytes;
+use go_fmt::quoted;
 use node_schema::{Field, Kind, Message};
 use prost::encoding::{WireType, encode_varint, encoded_len_varint};
 use serde::de::{
@@ -122,13 +123,16 @@ impl<'de> Visitor<'de> for FieldsVisitor<'_> {
             }
             let is_set = |other: &&Field| other.number == field.number;
             if set_fields.iter().any(is_set) {
-                return Err(Error::custom(format!("duplicate field {:?}", field.name)));
+                return Err(Error::custom(format!(
+                    "duplicate field {}",
+                    quoted(field.name)
+                )));
             }
             let group = field.one_of;
             if group.is_some() && set_fields.iter().any(|other| other.one_of == group) {
                 let message = format!(
-                    "{:?}: another field of its oneof is already set",
-                    field.name
+                    "{}: another field of its oneof is already set",
+                    quoted(field.name)
                 );
                 return Err(Error::custom(message));
             }

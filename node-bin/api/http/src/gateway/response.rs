@@ -3,7 +3,7 @@
 //! Invariant: each line is a separate HTTP chunk, because clients parse chunk by chunk. For the same reason, a unary
 //! response is a single chunk, unless the memory budget has no room to spare for it.
 
-use std::{convert::Infallible, future::poll_fn};
+use std::future::poll_fn;
 
 use axum::body::Body;
 use bytes::{Buf, Bytes};
@@ -145,7 +145,7 @@ pub(crate) async fn stream(
     let frames = match poll_fn(|cx| reply.poll_next(cx)).await {
         Next::Messages(frames) => frames,
         Next::End(Ok(())) => {
-            return Response::new(Body::from_stream(empty::<Result<Bytes, Infallible>>()));
+            return Response::new(Body::from_stream(empty::<Result<Bytes, !>>()));
         }
         Next::End(Err(error)) => return error_format.stream_response(&error),
     };

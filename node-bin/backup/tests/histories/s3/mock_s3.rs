@@ -4,7 +4,6 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    convert::Infallible,
     io,
     sync::{
         Arc,
@@ -132,7 +131,7 @@ impl MockS3 {
     async fn serve(
         self: Arc<Self>,
         request: http::Request<Incoming>,
-    ) -> Result<Response<Full<Bytes>>, Infallible> {
+    ) -> Result<Response<Full<Bytes>>, !> {
         let (head, body) = request.into_parts();
         let body = body.collect().await.unwrap().to_bytes();
         let pairs = head.uri.query().unwrap_or_default().split_terminator('&');

@@ -133,7 +133,7 @@ impl Semaphore {
             let after = self.round_down(held.checked_add(bytes)?);
             (before == after && (before == 0 || !self.has_waiters())).then_some(held + bytes)
         };
-        let update = account.held(kind).fetch_update(Relaxed, Relaxed, add);
+        let update = account.held(kind).try_update(Relaxed, Relaxed, add);
         update.ok().map(|_| Permit::counted(account, kind, bytes))
     }
 

@@ -4,6 +4,7 @@
 
 use std::io;
 
+use go_fmt::quoted;
 use kvstore::membership::{Member, json};
 use node_config::{
     ClusterState, Config,
@@ -57,12 +58,13 @@ pub enum BootError {
     Bootstrapped(MemberId),
     /// The running cluster has no member with this name. With `--self-heal`, this error means that the member must
     /// query the other members before it can start.
-    #[error("couldn't find local name {0:?} among the members of the cluster")]
+    #[error("couldn't find local name {} among the members of the cluster", quoted(.0))]
     Unlisted(String),
     /// The data directory belongs to a member with another name.
     #[error(
-        "data directory {path} belongs to member {found}, {}, but the member named {given_name:?} is {own}",
-        describe_name(.name)
+        "data directory {path} belongs to member {found}, {}, but the member named {} is {own}",
+        describe_name(.name),
+        quoted(.given_name)
     )]
     OtherMember {
         /// The data directory.
@@ -112,7 +114,7 @@ fn describe_name(name: &str) -> String {
     if name.is_empty() {
         "which has no name yet".into()
     } else {
-        format!("named {name:?}")
+        format!("named {}", quoted(name))
     }
 }
 

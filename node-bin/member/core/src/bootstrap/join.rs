@@ -6,6 +6,7 @@
 use std::{ops::RangeInclusive, time::Duration};
 
 use bytes::Bytes;
+use go_fmt::quoted;
 use http::{Response, StatusCode};
 use kvstore::{
     membership::{Member, json},
@@ -154,7 +155,7 @@ fn parse_cluster(response: &Response<Bytes>) -> Result<RemoteCluster, Malformed>
     let header = header.and_then(|id| id.to_str().ok()).unwrap_or_default();
     let id = header.parse().map_err(|error| Malformed::ClusterId {
         header: header.into(),
-        error: format!("cluster id {header:?}: {error}"),
+        error: format!("cluster id {}: {error}", quoted(header)),
     })?;
     Ok(RemoteCluster { id, members })
 }
@@ -319,7 +320,7 @@ fn log_incompatible(error: Incompatible, reported_versions: &[(MemberId, Version
 
 #[cfg(test)]
 mod tests {
-    use std::collections::HashMap;
+    use std::{assert_matches, collections::HashMap};
 
     use super::*;
 
@@ -420,10 +421,10 @@ mod tests {
             Ok(())
         );
         let newer_cluster = MockNetwork::default().with("http://b/version", &version("3.7.0"));
-        assert!(matches!(
+        assert_matches!(
             check(newer_cluster).await,
             Err(JoinError::Incompatible(Incompatible::TooHigh { .. }))
-        ));
+        );
         let downgrading_cluster = MockNetwork::default()
             .with("http://b/version", &version("3.7.0"))
             .with("http://b/downgrade/enabled", "true");

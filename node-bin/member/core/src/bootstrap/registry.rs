@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use go_fmt::duration;
 use kvstore::pb::{
     etcdserverpb::{RangeRequest, WatchCreateRequest},
     mvccpb::KeyValue,
@@ -96,7 +97,7 @@ pub(crate) async fn join(
             Err(Failure::Fatal(error)) => return Err(error),
             Err(Failure::Retry(error)) => {
                 let error = error.cause();
-                tracing::warn!(%error, backoff = ?backoff, "retry connecting to discovery service");
+                tracing::warn!(%error, backoff = %duration::format(backoff), "retry connecting to discovery service");
                 sleep(backoff).await;
                 backoff = (2 * backoff).min(BACKOFF_RANGE.1);
             }

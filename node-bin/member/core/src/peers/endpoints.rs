@@ -238,6 +238,8 @@ where
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use http_body_util::Full;
     use kvstore::pb::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
     use node_config::version;
@@ -475,8 +477,8 @@ mod tests {
         let lagging =
             "etcdserver: can only promote a learner member which is in sync with leader\n";
         assert_eq!(read(412, lagging), Err(MemberError::LearnerNotReady));
-        assert!(matches!(read(412, "x"), Err(MemberError::Other(_))));
-        assert!(matches!(read(500, "x"), Err(MemberError::Other(_))));
+        assert_matches!(read(412, "x"), Err(MemberError::Other(_)));
+        assert_matches!(read(500, "x"), Err(MemberError::Other(_)));
     }
 
     #[tokio::test]

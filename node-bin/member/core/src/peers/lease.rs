@@ -182,6 +182,8 @@ mod tests {
         reason = "also covers the released wrappers"
     )]
 
+    use std::assert_matches;
+
     use http_body_util::Full;
 
     use super::*;
@@ -327,10 +329,7 @@ mod tests {
             (200, b"\xff"),
         ] {
             let outcome = read(status, body);
-            assert!(
-                matches!(outcome, Err(MemberError::Other(_))),
-                "{status} {body:?}"
-            );
+            assert_matches!(outcome, Err(MemberError::Other(_)), "{status} {body:?}");
         }
     }
 }

@@ -37,7 +37,7 @@ use raft_node::{
     disk::{Access, Disk},
     wal::{Metadata, Prepare},
 };
-use rand::{Rng, rngs::StdRng};
+use rand::{RngExt, rngs::StdRng};
 use tokio::sync::mpsc;
 use tokio_util::task::TaskTracker;
 use transport_core::{

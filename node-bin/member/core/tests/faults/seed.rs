@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use kvstore::Response;
 use raft_node::{ProposeError, disk::fault::FaultDisk};
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use testkit::request;
 use tokio::runtime::Builder;
 

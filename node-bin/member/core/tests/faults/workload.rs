@@ -8,7 +8,7 @@ use kvstore::{
         compare::{CompareResult, TargetUnion},
     },
 };
-use rand::{Rng, rngs::StdRng};
+use rand::{RngExt, rngs::StdRng};
 use testkit::request;
 
 const KEYS: usize = 12;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use go_fmt::quoted;
 use kvstore::membership::Member;
 use node_config::{ClusterState, Config, healing::MembersFileConfig, url};
 use node_member_core::bootstrap::join::RemoteCluster;
@@ -70,7 +71,8 @@ impl Observation {
         let advertised_urls = url::strings(&config.advertise_peer_urls);
         match list.find_by_name(name) {
             None => Err(format!(
-                "waiting, because {path} does not list this member's name, {name:?}"
+                "waiting, because {path} does not list this member's name, {}",
+                quoted(name)
             )),
             Some(local_entry) if !local_entry.has_urls(&advertised_urls) => Err(format!(
                 "waiting, because {path} lists {name} at {}, but --initial-advertise-peer-urls is {}",

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use go_fmt::quoted_list;
 use kvstore::mvcc::KeyValueHash;
 use node_member_core::peers::hash::{HashError, HashKv};
 use transport_core::MemberId;
@@ -57,7 +58,7 @@ pub(super) fn count_initial_mismatches(
             local_member_compact_revision = local_hash.compact_revision,
             local_member_hash = local_hash.hash,
             remote_peer_id = %peer.id,
-            remote_peer_endpoints = ?peer.urls,
+            remote_peer_endpoints = %quoted_list(&peer.urls),
             remote_peer_revision = remote.map(|hash| hash.header.revision),
             remote_peer_compact_revision = remote.map(|hash| hash.compact_revision),
             remote_peer_hash = remote.map(|hash| hash.hash),
@@ -208,7 +209,8 @@ pub(super) fn compare_compaction(
     for (hash, members) in &members_by_hash {
         tracing::error!(
             leader_id = %leader, leader_revision = local_hash.revision, leader_compact_revision = local_hash.compact_revision,
-            leader_hash = local_hash.hash, peer_hash = hash, peer_ids = ?members, quorum_exist = majority.is_some(),
+            leader_hash = local_hash.hash, peer_hash = hash,
+            peer_ids = %quoted_list(members.iter().map(ToString::to_string)), quorum_exist = majority.is_some(),
             "Detected compaction hash mismatch"
         );
     }

@@ -161,12 +161,16 @@ impl AgesFile {
         else {
             return Ages::default();
         };
-        let samples = samples.chunks_exact(SAMPLE_BYTES).filter_map(|sample| {
-            let age = Duration::from_millis(u64::from_be_bytes(*sample.first_chunk()?));
-            // The store may have lost its latest revisions, whose numbers can then be reused for new writes.
-            let revision = i64::from_be_bytes(*sample.last_chunk()?).min(newest_revision);
-            Some((age.saturating_mul(self.speed), revision))
-        });
+        let samples = samples
+            .as_chunks::<SAMPLE_BYTES>()
+            .0
+            .iter()
+            .filter_map(|sample| {
+                let age = Duration::from_millis(u64::from_be_bytes(*sample.first_chunk()?));
+                // The store may have lost its latest revisions, whose numbers can then be reused for new writes.
+                let revision = i64::from_be_bytes(*sample.last_chunk()?).min(newest_revision);
+                Some((age.saturating_mul(self.speed), revision))
+            });
         Ages::from_saved(&samples.collect::<Vec<_>>())
     }
 

@@ -4,6 +4,7 @@
 
 use std::slice;
 
+use go_fmt::quoted;
 use kvstore::{
     Request,
     pb::etcdserverpb::{
@@ -12,7 +13,7 @@ use kvstore::{
     salvage::decode_request,
 };
 use node_backup::{HistoryId, Record};
-use node_cli::{names::quoted_key, quotes::quoted};
+use node_cli::names::quoted_key;
 use serde_json::json;
 use transport_core::raftpb::{ConfChangeType, EntryType, decode_conf_change};
 

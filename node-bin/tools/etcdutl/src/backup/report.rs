@@ -1,10 +1,11 @@
 //! The output of `list`, `verify` and `prune`.
 
+use go_fmt::quoted;
 use node_backup::{
     Archive, BackupError, Comparison, ComparisonResult, History, HistoryId, Name, Progress,
     Removal, Verdict,
 };
-use node_cli::{output, quotes::quoted};
+use node_cli::output;
 use serde_json::{Value, json};
 
 use super::times::format_timestamp;

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, path::Path, time::SystemTime};
 
+use go_fmt::quoted;
 use kvstore::{
     membership::{Member, Membership},
     salvage::modified_keys,
@@ -121,12 +122,12 @@ fn members_section(evidence: &Evidence, membership: &Membership) -> String {
     let line = |member: &Member| {
         let is_local = owner.is_some_and(|owner| owner.node_id == member.id);
         format!(
-            "{} {:?} at {}{}{}",
+            "{} {} at {}{}{}",
             member.id,
-            member.name,
-            member.peer_urls.join(",").escape_debug(),
+            quoted(&member.name),
+            go_fmt::escaped(member.peer_urls.join(",")),
             if member.is_learner { ", a learner" } else { "" },
-            if is_local { " (this member)" } else { "" },
+            if is_local { " (this member)" } else { "" }
         )
     };
     let mut lines: Vec<String> = membership.members().map(line).collect();

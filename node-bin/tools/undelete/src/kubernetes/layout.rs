@@ -10,6 +10,7 @@
 //! Kubernetes: pkg/kubeapiserver/default_storage_factory_builder.go, `SpecialDefaultResourcePrefixes`.
 
 use bytes::Bytes;
+use go_fmt::quoted;
 use node_cli::failure::{Failure, Outcome};
 
 /// Maximum length of a namespace's name, which is a DNS label.
@@ -56,7 +57,8 @@ impl Namespace {
         if name.len() > NAME_BYTES_MAX || !name.bytes().all(is_allowed) || name.starts_with('-') {
             return Err(Failure::arguments(format!(
                 "--kubernetes-namespace needs the name of a namespace, as `kubectl get namespaces` prints it, \
-                 not {name:?}"
+                 not {}",
+                quoted(name)
             )));
         }
         Ok(Namespace {

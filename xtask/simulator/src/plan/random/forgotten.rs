@@ -1,6 +1,6 @@
 //! A sole member, and a forgotten machine from an earlier cluster with the same ID.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::{PlanBuilder, on_leader};
 use crate::plan::Fault;

@@ -12,7 +12,7 @@
 //!   cluster.
 //! - Auth is disabled, and no member's URL changes.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::{ELECTION_TRIGGERS, PlanBuilder, REQUESTS, SETTLED_MS, SNAPSHOT_TRIGGERS, on_leader};
 use crate::plan::{Fault, Part, Plan, Strike, Task};

@@ -1,6 +1,6 @@
 //! Scenarios for flow control, and for health checks with slow or hung disks.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::{LONG_FAULT_MS, MAX_FAULT_MS, PlanBuilder, SETTLED_MS, on_leader};
 use crate::plan::{Fault, Strike, Task};

@@ -3,7 +3,7 @@
 //! plan in eight reattaches the volumes of an earlier cluster instead, another one rolls a volume back, and a third
 //! lists a stray server.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::{PlanBuilder, RUN_DURATION_MS, on_leader};
 use crate::plan::{Fault, Listing, Part, Plan, ROOT_PASSWORD_FILE, Strike, Task};

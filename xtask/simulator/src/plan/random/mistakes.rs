@@ -5,7 +5,7 @@
 //! restores of only some members, an unrelated server at a member's address, and a rollout that trusts the probes. A
 //! few plans power on a forgotten machine instead.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::{PlanBuilder, healing::HEALING_TRIGGERS, on_leader};
 use crate::plan::{Fault, Part, Plan, Strike, Task};

@@ -1,6 +1,6 @@
 //! The scenario for early elections: connections are refused because of a crash, or because of a firewall.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::{ELECTION_TRIGGERS, MAX_FAULT_MS, PlanBuilder, REQUESTS, RUN_DURATION_MS, on_leader};
 use crate::plan::{

@@ -1,6 +1,6 @@
 //! Plans for `--restarts`: a healthy cluster under load, in which one member at a time restarts or transfers leadership.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::{PlanBuilder, SETTLED_MS, on_leader};
 use crate::plan::{Fault, Plan, Strike, Task};

@@ -1,6 +1,6 @@
 //! Plan scenarios: situations that rarely arise by chance.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::{
     ELECTION_TRIGGERS, FULL_DISK_FAULTS, LONG_FAULT_MS, MAX_FAULT_MS, MEMBERSHIP_TRIGGERS,

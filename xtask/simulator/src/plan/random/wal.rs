@@ -1,6 +1,6 @@
 //! A scenario for followers that catch up from the leader's WAL.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::{PlanBuilder, REQUESTS, on_leader};
 use crate::plan::{Fault, Strike, Task};

@@ -167,6 +167,8 @@ impl fmt::Display for ClientStats {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::{MixVerdict::*, *};
 
     /// A result whose clients have the given error counts and waits.
@@ -194,23 +196,23 @@ mod tests {
 
     #[test]
     fn client_latency_may_be_at_most_twice_that_of_etcd_plus_one_second() {
-        assert!(matches!(verdict(&[(0, 5.0)], &[(0, 2.0)]), Passed(_)));
-        assert!(matches!(verdict(&[(0, 5.1)], &[(0, 2.0)]), Slower(_)));
+        assert_matches!(verdict(&[(0, 5.0)], &[(0, 2.0)]), Passed(_));
+        assert_matches!(verdict(&[(0, 5.1)], &[(0, 2.0)]), Slower(_));
         let etcd = [(0, 2.0), (0, 0.1)];
-        assert!(matches!(verdict(&[(0, 2.0), (0, 2.0)], &etcd), Slower(_)));
+        assert_matches!(verdict(&[(0, 2.0), (0, 2.0)], &etcd), Slower(_));
     }
 
     #[test]
     fn more_errors_than_etcd_fail_the_comparison_regardless_of_latency() {
         let etcd = [(0, 1.0), (1, 1.0)];
-        assert!(matches!(verdict(&[(0, 1.0), (1, 1.0)], &etcd), Passed(_)));
-        assert!(matches!(verdict(&[(1, 1.0), (0, 1.0)], &etcd), Failed(_)));
-        assert!(matches!(verdict(&[(0, 9.0), (2, 1.0)], &etcd), Failed(_)));
+        assert_matches!(verdict(&[(0, 1.0), (1, 1.0)], &etcd), Passed(_));
+        assert_matches!(verdict(&[(1, 1.0), (0, 1.0)], &etcd), Failed(_));
+        assert_matches!(verdict(&[(0, 9.0), (2, 1.0)], &etcd), Failed(_));
     }
 
     #[test]
     fn latency_is_not_compared_when_etcd_has_more_errors() {
-        assert!(matches!(verdict(&[(0, 3.0)], &[(1, 0.1)]), Passed(_)));
+        assert_matches!(verdict(&[(0, 3.0)], &[(1, 0.1)]), Passed(_));
     }
 
     #[test]
@@ -223,9 +225,9 @@ mod tests {
                 true,
             )
         };
-        assert!(matches!(short_verdict((0, 12.0)), Passed(_)));
-        assert!(matches!(short_verdict((0, 12.1)), Slower(_)));
-        assert!(matches!(short_verdict((1, 1.0)), Failed(_)));
+        assert_matches!(short_verdict((0, 12.0)), Passed(_));
+        assert_matches!(short_verdict((0, 12.1)), Slower(_));
+        assert_matches!(short_verdict((1, 1.0)), Failed(_));
     }
 
     #[test]
@@ -258,6 +260,6 @@ mod tests {
         let mut etcd = result_with(&[]);
         node_bin.health_error = Some("n0 has ended".into());
         etcd.member_mb = 2000.0;
-        assert!(matches!(evaluate(&node_bin, &etcd, true, false), Failed(_)));
+        assert_matches!(evaluate(&node_bin, &etcd, true, false), Failed(_));
     }
 }

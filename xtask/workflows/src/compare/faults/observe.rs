@@ -318,7 +318,7 @@ impl FailoverClient {
 
 async fn put_continuously(shared: Arc<Shared>, writer: usize) {
     let mut client = FailoverClient::new(&shared, |record| &mut record.max_put_latency);
-    for number in 0u64.. {
+    for number in 0..u64::MAX {
         sleep(PUT_INTERVAL).await;
         client.put(&format!("{writer}/{number}")).await;
     }

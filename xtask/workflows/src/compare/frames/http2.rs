@@ -210,7 +210,12 @@ impl Tap {
             }
             GOAWAY => recorder.push_line(format!("GOAWAY {:?}", reason_at(4)?)),
             SETTINGS => {
-                let mut settings: Vec<_> = payload.chunks_exact(6).collect();
+                let mut settings: Vec<_> = payload
+                    .as_chunks::<6>()
+                    .0
+                    .iter()
+                    .map(|setting| &setting[..])
+                    .collect();
                 settings.sort();
                 for mut setting in settings {
                     let id = usize::from(setting.get_u16());

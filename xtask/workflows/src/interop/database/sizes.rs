@@ -10,7 +10,7 @@ use std::{fmt::Write, path::Path};
 
 use anyhow::{Context, Result, bail, ensure};
 use kvstore::bolt::{Change, Database, Defragmentation, Edit};
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use self::mixes::SizeMix;
 use super::{CACHE_BYTES, checksum};

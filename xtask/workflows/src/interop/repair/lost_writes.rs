@@ -25,7 +25,7 @@ use kvstore::{
         mvccpb::KeyValue,
     },
 };
-use rand::{Rng, SeedableRng, rngs::SmallRng, seq::SliceRandom};
+use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::SliceRandom};
 use testkit::request::{self, put};
 
 use super::first_wal_segment;

@@ -1,5 +1,7 @@
 //! Tests of each condition that prevents self-healing.
 
+use std::assert_matches;
+
 use super::*;
 use crate::{
     data::{Cause, DataState, Finding},
@@ -198,7 +200,7 @@ fn the_member_list_determines_the_next_step_after_a_crash() {
         let actual = format!("{:?}", resume(&record, &view));
         assert!(actual.contains(expected), "{actual}");
         view.statuses.pop();
-        assert!(matches!(resume(&record, &view), Ok(NextStep::Wait(..))));
+        assert_matches!(resume(&record, &view), Ok(NextStep::Wait(..)));
     }
 }
 

@@ -1,5 +1,7 @@
 //! Tests of the space rules over hours of simulated time.
 
+use std::assert_matches;
+
 use super::*;
 
 const MB: u64 = 1 << 20;
@@ -128,7 +130,7 @@ fn only_history_older_than_the_retention_is_compacted_and_only_if_permitted() {
     member.usage.has_etcd_peers = true;
     assert_eq!(member.run(1, write), []);
     member.usage.in_use = 400 * MB;
-    assert!(matches!(member.run(1, write)[..], [(_, Step::Compact(_))]));
+    assert_matches!(member.run(1, write)[..], [(_, Step::Compact(_))]);
 }
 
 #[test]

@@ -21,7 +21,7 @@ pub fn flag(text: &str) -> Result<Duration, &'static str> {
 ///
 /// Returns `None` for everything that Go's `time.ParseDuration` rejects, and for negative durations.
 pub fn parse(text: &str) -> Option<Duration> {
-    let mut rest = text.strip_prefix('+').unwrap_or(text);
+    let mut rest = text.trim_prefix('+');
     if rest == "0" {
         return Some(Duration::ZERO);
     }
