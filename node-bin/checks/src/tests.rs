@@ -341,7 +341,7 @@ fn member_names_are_escaped_and_disambiguated() {
             .into(),
     );
     let names = ["1", "2", "3", "4"].map(|id| cluster.name_of(id));
-    assert_eq!(names, ["n (1)", "n (2)", "n\\u{200b}", "4"]);
+    assert_eq!(names, ["n (1)", "n (2)", "n\\u200b", "4"]);
 }
 
 #[test]

@@ -436,10 +436,7 @@ mod tests {
             hour.events.len(),
         ];
         assert_eq!(sizes, [POINTS_MAX, 1, POINTS_MAX, EVENTS_MAX]);
-        assert_eq!(
-            hour.events[0].what,
-            r"\u{202e}".repeat(EVENT_CHARS_MAX) + "…"
-        );
+        assert_eq!(hour.events[0].what, r"\u202e".repeat(EVENT_CHARS_MAX) + "…");
         assert!(
             parse(json!({ "format": 2 }))
                 .unwrap_err()

@@ -139,7 +139,9 @@ fn the_error_for_an_unreadable_tls_file_names_its_encoding() {
         .encode_utf16()
         .flat_map(u16::to_le_bytes)
         .collect();
-    let der = rcgen::KeyPair::generate().unwrap().serialize_der();
+    let der = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+        .unwrap()
+        .serialize_der();
     for (name, bytes, cause) in [
         (
             "ca.pem",

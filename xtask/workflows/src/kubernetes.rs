@@ -72,7 +72,7 @@ impl ApiServer {
     pub fn start(binary: &Path, dir: &Path, flags: &[String]) -> Result<ApiServer> {
         let port = free_ports(1)?[0];
         let file = |name| dir.join(name).display().to_string();
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         workspace::write(&dir.join("accounts.key"), key.serialize_pem())?;
         workspace::write(&dir.join("accounts.pub"), key.public_key_pem())?;
         workspace::write(

@@ -93,7 +93,7 @@ async fn a_common_name_is_decoded_according_to_its_asn1_string_type() {
     // In UCS-2, the bytes of the second name are those of "root" in ASCII.
     for (name, is_root) in [("root", true), ("\u{726f}\u{6f74}", false)] {
         let mut params = CertificateParams::default();
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let value = DnValue::BmpString(name.try_into().unwrap());
         params.distinguished_name.push(DnType::CommonName, value);
         let certificate = files.write("form.pem", params.self_signed(&key).unwrap().pem());

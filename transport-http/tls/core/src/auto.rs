@@ -101,7 +101,7 @@ fn generate(dir: &Path, hosts: &[String], years: u32) -> Result<(), TlsError> {
         KeyUsagePurpose::CrlSign,
     ];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let certificate = params.self_signed(&key)?;
     // The key is written last. If it is missing after a crash, both files are generated again.
     let cert_path = dir.join("cert.pem");

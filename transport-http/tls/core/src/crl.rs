@@ -175,7 +175,10 @@ mod tests {
             revoked_certs: serials.iter().map(entry).collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        let issuer = Issuer::new(CertificateParams::default(), KeyPair::generate().unwrap());
+        let issuer = Issuer::new(
+            CertificateParams::default(),
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        );
         params.signed_by(&issuer).unwrap()
     }
 
@@ -217,7 +220,7 @@ mod tests {
             Err(ParseError::Invalid("data after the first CRL"))
         );
         let pem = list.pem().unwrap();
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let certificate = CertificateParams::default().self_signed(&key).unwrap();
         for file in [
             [&pem, &pem[..pem.len() / 2]].concat(),

@@ -397,7 +397,9 @@ mod tests {
         let mut params = CertificateParams::new(["a.example".into(), "::1".into()]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+        let certificate = params
+            .self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+            .unwrap();
         assert!(ParsedCertificate::read(certificate.der()).unwrap().is_ca);
         let mut rejected = 0;
         for offset in 0..certificate.der().len() {

@@ -114,7 +114,7 @@ fn mixed(server: &Path, browser: &Browser) -> Result<()> {
         check(
             "hostile",
             0,
-            &[[".members", r"<img src=x onerror=alert(1)>\u{202e}www"]],
+            &[[".members", r"<img src=x onerror=alert(1)>\u202ewww"]],
         )?;
 
         cluster.members[2].kill();

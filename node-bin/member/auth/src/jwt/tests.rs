@@ -142,7 +142,7 @@ fn a_public_key_verifies_and_cannot_sign() {
 
 #[test]
 fn a_public_key_may_be_given_as_a_certificate() {
-    let pair = rcgen::KeyPair::generate().unwrap();
+    let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let certificate = rcgen::CertificateParams::new(vec!["etcd".to_string()])
         .unwrap()
         .self_signed(&pair)

@@ -250,7 +250,7 @@ fn certificate(
     issuer_key: &Key,
     options: SigningOptions,
 ) -> Vec<u8> {
-    let placeholder = KeyPair::generate().unwrap();
+    let placeholder = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let issuer = Issuer::from_params(issuer, &placeholder);
     let template = params.signed_by(&placeholder, &issuer).unwrap();
     let parts = Vec::<Any>::from_der(template.der()).unwrap();
