@@ -1,7 +1,7 @@
 //! The space quota and the cost of requests.
 //!
-//! Each member enforces its own quota. If a request exceeds it, the member still executes the request, but returns a
-//! "no space" error and proposes the replicated NOSPACE alarm (etcd: server/storage/quota.go).
+//! Each member enforces its own quota. If a request exceeds it, the member still executes the request, and proposes
+//! the replicated NOSPACE alarm, which rejects later ones (etcd: server/storage/quota.go).
 
 use crate::pb::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op::Request};
 

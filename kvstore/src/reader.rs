@@ -273,9 +273,7 @@ impl Reader {
         }
     }
 
-    /// Checks whether a transaction could be executed now. Call this before proposing a write transaction that reads at
-    /// a given revision, because etcd versions disagree on how to apply such a transaction if that revision has been
-    /// compacted.
+    /// Checks whether a transaction could be executed now.
     ///
     /// # Errors
     /// Returns `FutureRevision`, `Compacted`, `KeyNotFound` or `LeaseNotFound`, or `Backend` if the store is corrupt.

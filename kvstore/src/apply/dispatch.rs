@@ -56,19 +56,11 @@ impl StateMachine {
         user: &Identity,
         request: &Request,
     ) -> Result<Outcome, FatalError> {
-        let check_result = self.state.check_allowed(user, &request.into());
-        let is_permitted = check_result.is_ok();
-        let outcome = match check_result {
+        let outcome = match self.state.check_allowed(user, &request.into()) {
             Ok(()) => self.execute(entry, request)?,
             Err(rejection) => Err(rejection),
         };
-        self.outcome.is_rejected = match &outcome {
-            Ok(_) => false,
-            // `NoSpace` has two causes. The NOSPACE alarm rejects the request, whereas exceeding this member's local
-            // quota only changes the response.
-            Err(ApplyError::NoSpace) => !is_permitted,
-            Err(_) => true,
-        };
+        self.outcome.is_rejected = outcome.is_err();
         Ok(outcome)
     }
 
@@ -193,17 +185,17 @@ impl StateMachine {
         Ok(response.map(|response| self.respond(Op::ResponseTxn(response), reads)))
     }
 
-    /// If the executed request exceeded this member's quota, replaces its response with `NoSpace` and asks for the
-    /// NOSPACE alarm to be raised.
+    /// Asks for the NOSPACE alarm if the executed request exceeded this member's quota. The request has taken effect on
+    /// every member, so it must not be reported as failed, as it is in etcd.
     fn enforce_quota(&self, entry: &mut Applied, cost: u64, outcome: Outcome) -> Outcome {
         let used = self.state.keyspace.sizes.total();
-        if outcome.is_err() || self.quota.has_room(used, cost) {
-            return outcome;
-        }
-        if !self.state.alarms.is_active(AlarmType::Nospace) {
+        if outcome.is_ok()
+            && !self.quota.has_room(used, cost)
+            && !self.state.alarms.is_active(AlarmType::Nospace)
+        {
             entry.duty = Some(SideEffect::RaiseNoSpace);
         }
-        Err(ApplyError::NoSpace)
+        outcome
     }
 
     fn compact(

@@ -28,7 +28,9 @@ use super::{
 use crate::{
     cancellation::Cancellation,
     error::ApplyError,
-    pb::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader, response_op::Response},
+    pb::etcdserverpb::{
+        RangeRequest, RangeResponse, ResponseHeader, TxnResponse, response_op::Response,
+    },
 };
 
 /// The response to a range, delete or transaction, before its records have been read. Pass it to
@@ -58,6 +60,15 @@ impl Deferred {
             Response::ResponsePut(response) => &mut response.header,
             Response::ResponseDeleteRange(response) => &mut response.header,
             Response::ResponseTxn(response) => &mut response.header,
+        }
+    }
+
+    /// Returns the response of a transaction. Its last results may be removed, and their reads are then skipped.
+    #[doc(hidden)]
+    pub fn txn_mut(&mut self) -> Option<&mut TxnResponse> {
+        match &mut self.response {
+            Response::ResponseTxn(response) => Some(response),
+            _ => None,
         }
     }
 

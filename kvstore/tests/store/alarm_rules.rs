@@ -142,14 +142,14 @@ fn each_alarm_rejects_the_expected_request_kinds() {
 }
 
 #[test]
-fn a_member_over_its_quota_executes_the_request_but_responds_no_space() {
+fn a_member_over_its_quota_executes_the_request_and_asks_for_the_alarm() {
     let tiny_quota = StoreConfig {
         quota_bytes: 1,
         ..config()
     };
     let mut test_store = TestStore::with_config(tiny_quota, Arc::new(MemoryBackend::default()));
     let applied = test_store.apply(internal_request(put("k", "v")));
-    assert_eq!(applied.outcome, Err(ApplyError::NoSpace));
+    assert!(applied.outcome.is_ok());
     assert_eq!(applied.revision, 2, "executed as on every member");
     assert_eq!(applied.duty, Some(SideEffect::RaiseNoSpace));
     assert_eq!(test_store.format_range(&request::range("k", "")), "k=v");

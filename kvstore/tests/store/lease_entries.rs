@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use kvstore::{
-    ApplyError, LeaseChange, StoreConfig,
+    LeaseChange, StoreConfig,
     backend::{Backend, memory::MemoryBackend},
     lease::Leases,
     pb::etcdserverpb::{
@@ -52,7 +52,7 @@ fn a_lease_granted_over_the_quota_has_a_timer_too() {
     };
     let mut test_store = TestStore::with_config(tiny_quota, Arc::new(MemoryBackend::default()));
     let applied = test_store.apply(grant(7, 60));
-    assert_eq!(applied.outcome, Err(ApplyError::NoSpace));
+    assert!(applied.outcome.is_ok());
     let granted = LeaseChange::Granted { id: 7, ttl_s: 60 };
     assert_eq!(applied.leases, Some(granted));
 }

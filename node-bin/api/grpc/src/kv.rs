@@ -25,6 +25,7 @@ use super::{
     check,
     chunked::MaybeChunked,
     error::{Result, ServerError},
+    history_guard::Guards,
     kv_response::KvResponse,
     long_work::MaybeEncoded,
     outcome::completed,
@@ -137,7 +138,10 @@ impl<B: ServerBackend> Rpc<'_, B> {
     }
 
     /// Like [`txn`](Self::txn), but returns a large response in chunks.
-    pub(super) async fn txn_chunked(&self, request: TxnRequest) -> Result<KvResponse<TxnResponse>> {
+    pub(super) async fn txn_chunked(
+        &self,
+        mut request: TxnRequest,
+    ) -> Result<KvResponse<TxnResponse>> {
         let is_read_only_txn = is_read_only(&request);
         // Check the size first, because the cost of the following steps grows with it.
         if !is_read_only_txn
@@ -154,24 +158,13 @@ impl<B: ServerBackend> Rpc<'_, B> {
         let operation = Operation::Txn(&request);
         self.check_prefix_quotas(operation).await?;
         let user = self.authorize(operation).await?;
-        let request = if reads_history(&request) {
-            Box::pin(self.check_history(request)).await?
-        } else {
-            request
-        };
-        match self.try_propose_as(user, Request::Txn(request)).await? {
+        let guards = Guards::add_to(&mut request);
+        let mut response = self.try_propose_as(user, Request::Txn(request)).await?;
+        guards.remove_from(&mut response);
+        match response {
             Response::Deferred(deferred) => Box::pin(self.respond_applied(deferred)).await,
             response => completed!(self.backend, response, Txn).map(unchunked),
         }
-    }
-
-    /// Rejects a write transaction that reads at a revision that is not available. If such a transaction were proposed,
-    /// it could succeed on some members and fail on others.
-    async fn check_history(&self, request: TxnRequest) -> Result<TxnRequest> {
-        self.backend.try_wait_linearizable().await?;
-        let reader = self.backend.reader().clone();
-        let check_txn = move || reader.check_txn(&request).map(|()| request);
-        Ok(self.backend.offload().disk().try_run(check_txn).await??)
     }
 
     async fn txn_read_only(&self, request: TxnRequest) -> Result<KvResponse<TxnResponse>> {
@@ -225,12 +218,6 @@ impl<B: ServerBackend> Rpc<'_, B> {
         }
         Ok(response)
     }
-}
-
-/// Whether a transaction reads at a past revision.
-fn reads_history(request: &TxnRequest) -> bool {
-    let mut ops = request.success.iter().chain(&request.failure);
-    ops.any(|op| matches!(&op.request, Some(Op::RequestRange(range)) if range.revision != 0))
 }
 
 /// Whether a range is sorted by value, which is slow even for a few large values.

@@ -24,6 +24,7 @@ pub mod error;
 pub mod frames;
 mod gzip;
 pub mod health;
+mod history_guard;
 mod interruption;
 pub mod kv;
 mod kv_response;

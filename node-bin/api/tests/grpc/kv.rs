@@ -1,12 +1,12 @@
 //! Tests of the KV service.
 
-use std::sync::atomic::Ordering::SeqCst;
+use std::{assert_matches, sync::atomic::Ordering::SeqCst};
 
 use kvstore::{
     pb::etcdserverpb::{
         AlarmMember, AlarmRequest, AlarmType, Compare, DeleteRangeRequest, PutRequest,
         RangeRequest, RequestOp, ResponseHeader, TxnRequest, alarm_request::AlarmAction,
-        request_op::Request, response_op,
+        response_op,
     },
     quota::Quota,
 };
@@ -246,34 +246,78 @@ async fn errors_for_invalid_requests_match_etcd() {
 
 /// Members running etcd 3.6 or older handle such a transaction differently once it is in the log.
 #[tokio::test]
-async fn a_txn_that_reads_an_unavailable_revision_is_rejected_before_it_is_proposed() {
-    let (server, client) = Server::with_client().await;
-    for value in ["1", "2", "3"] {
-        client.put("a", value).await.unwrap();
+async fn a_txn_that_reads_an_unavailable_revision_writes_nothing() {
+    for version in ["3.5.0", "3.6.0", "3.7.0"] {
+        let (server, client) = Server::with_client().await;
+        server.member.set_cluster_version(version);
+        for value in ["1", "2", "3"] {
+            client.put("a", value).await.unwrap();
+        }
+        client.call(request::compaction(3)).await.unwrap();
+        let compacted = "etcdserver: mvcc: required revision has been compacted";
+        let future = "etcdserver: mvcc: required revision is a future revision";
+        for (revisions, message) in [([2, 0], compacted), ([4, 2], compacted), ([3, 5], future)] {
+            for succeeds in [true, false] {
+                let txn = write_and_read(&revisions, "a", succeeds);
+                let rejection = rejection(client.call(txn).await);
+                assert_eq!(rejection, (Code::OutOfRange, message.to_string()));
+                assert_eq!(client.get("b").await.unwrap().count, 0, "{version}");
+            }
+        }
+        server.stop().await;
     }
-    client.call(request::compaction(3)).await.unwrap();
-    let write_and_read = |revision| {
-        let range = request::get_at("a", revision);
-        let request = request::txn([
-            Request::RequestPut(request::put("b", "")),
-            Request::RequestRange(range),
-        ]);
-        client.call(request)
+}
+
+/// Returns a transaction that puts `b` and reads `key` at these revisions. Its other branch reads a compacted revision.
+fn write_and_read(revisions: &[i64], key: &str, succeeds: bool) -> TxnRequest {
+    let reads = revisions
+        .iter()
+        .map(|&revision| op(request::get_at(key, revision)));
+    let taken = [op(request::put("b", ""))]
+        .into_iter()
+        .chain(reads)
+        .collect();
+    let other = vec![op(request::get_at(key, 1))];
+    let (success, failure) = if succeeds {
+        (taken, other)
+    } else {
+        (other, taken)
     };
-    let applied_before = server.member.applied_index();
-    for (revision, message) in [
-        (2, "etcdserver: mvcc: required revision has been compacted"),
-        (
-            5,
-            "etcdserver: mvcc: required revision is a future revision",
-        ),
-    ] {
-        let rejection = rejection(write_and_read(revision).await);
-        assert_eq!(rejection, (Code::OutOfRange, message.to_string()));
+    // Without a target, this checks that the key does not exist.
+    let compare = Compare {
+        key: if succeeds { "missing" } else { "a" }.into(),
+        ..Default::default()
+    };
+    TxnRequest {
+        compare: vec![compare],
+        success,
+        failure,
     }
-    assert_eq!(server.member.applied_index(), applied_before);
-    let response = write_and_read(3).await.unwrap();
-    assert_eq!(response.header, header_at(5));
+}
+
+#[tokio::test]
+async fn a_txn_that_reads_available_revisions_gets_one_result_per_operation() {
+    let (server, client) = Server::with_client().await;
+    server.member.set_cluster_version("3.6.0");
+    let large_value = "v".repeat(MAX_REQUEST_BYTES - 1000);
+    client.put("a", "1").await.unwrap();
+    client.put("large", &large_value).await.unwrap();
+    client.call(request::compaction(2)).await.unwrap();
+    // The last response is so large that it is read after the transaction has been applied.
+    for (revisions, key) in [(&[0][..], "a"), (&[2, 3], "a"), (&[3; 20], "large")] {
+        for succeeds in [true, false] {
+            let response = client
+                .call(write_and_read(revisions, key, succeeds))
+                .await
+                .unwrap();
+            assert_eq!(response.succeeded, succeeds);
+            let (_put, reads) = response.responses.split_first().unwrap();
+            assert_eq!(reads.len(), revisions.len());
+            for read in reads {
+                assert_matches!(&read.response, Some(response_op::Response::ResponseRange(range)) if range.kvs.len() == 1);
+            }
+        }
+    }
     server.stop().await;
 }
 
