@@ -90,9 +90,9 @@ impl<B: ServerBackend> Rpc<'_, B> {
 
 /// Rejects sort orders and revision filters that cannot be streamed. Parts are always sent in key order.
 fn check_order(request: &RangeRequest) -> Result<()> {
-    let is_key_order = request.sort_order == SortOrder::None as i32
-        || (request.sort_order == SortOrder::Ascend as i32
-            && request.sort_target == SortTarget::Key as i32);
+    // Without an order, any other target is sorted in ascending order.
+    let is_key_order = request.sort_target == SortTarget::Key as i32
+        && request.sort_order != SortOrder::Descend as i32;
     let bounds = [
         request.min_mod_revision,
         request.max_mod_revision,
@@ -156,7 +156,7 @@ impl Parts {
         let rest = rest.map(|last| RangeRequest {
             key: Bytes::from([&last.key, &[0][..]].concat()),
             revision: match request.revision {
-                0 => self.revision,
+                ..=0 => self.revision,
                 revision => revision,
             },
             ..request.clone()
@@ -265,6 +265,16 @@ mod tests {
         assert!(last.count == 100 && last.more);
         let (sizes, last) = read(0, Parts::new(range_request(5)));
         assert!(sizes == [0] && last.count == 0 && last.header.is_some());
+    }
+
+    #[test]
+    fn a_negative_revision_is_pinned_like_the_current_one() {
+        let request = RangeRequest {
+            revision: -1,
+            ..range_request(25)
+        };
+        // `read` checks that the last request is at the first part's revision.
+        assert_eq!(read(100, Parts::new(request)).0, [10, 15]);
     }
 
     #[test]

@@ -16,6 +16,7 @@ mod lock;
 mod login;
 mod maintenance;
 mod metrics;
+mod range_stream;
 mod rules;
 mod security;
 mod server;
