@@ -121,6 +121,8 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         log_end_at_start: (u64, u64),
     ) -> Self {
         let applied_at_start = machine.applied().0;
+        let applied_gauge = &shared.metrics.proposals_applied;
+        applied_gauge.set(applied_at_start as f64);
         ApplyLoop {
             shared,
             mailbox: Arc::new(Mailbox::new()),
@@ -309,7 +311,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
     fn report_applied(&mut self, index: u64, bytes: usize) {
         let shared = &self.shared;
         shared.advance_applied(index);
-        shared.metrics.proposals_applied.set(index as f64);
+        shared.metrics.proposals_applied.set(self.applied as f64);
         for (id, response) in self.responses.drain(..) {
             shared.waiters.respond(id, Ok(response));
         }

@@ -8,7 +8,7 @@
 //! * The winner of an election has every entry that was committed in an earlier term. Its votes form a majority of the
 //!   configuration committed in those terms, or of an adjacent one.
 //! * A vote or an acknowledgement would survive a power loss at the moment when it is sent.
-//! * A proposal that failed with `LeaderLost` is never committed afterwards.
+//! * A proposal that failed with `LeaderLost` is never committed.
 
 mod elections;
 mod proposals;
@@ -79,7 +79,6 @@ impl Audit {
             Step::Started { .. } => {}
             Step::Advanced { ref status, log } => {
                 check_configuration(status, log)?;
-                proposals.on_commit(status.committed);
                 elections.on_advance(status, log)?;
             }
             Step::Sending(messages) => {
@@ -92,7 +91,7 @@ impl Audit {
                 }
             }
             Step::Proposing { id, data } => proposals.on_propose(id, data),
-            Step::LeaderLost { id } => proposals.on_failure(id, member),
+            Step::LeaderLost { id } => proposals.on_failure(id, member)?,
             Step::Applying(entry) => proposals.on_apply(entry)?,
             Step::Configured { entry, voters } => elections.on_conf_change(entry, voters),
         }

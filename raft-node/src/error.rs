@@ -37,8 +37,7 @@ pub enum ProposeError {
     /// A new leader has replaced the entry. It will never be applied.
     #[error("the proposal was overwritten by a new leader's entry")]
     Superseded,
-    /// The entry was forwarded to a leader that has since been replaced. It may have been committed already, but it is
-    /// never committed after this error, so it cannot overtake the caller's later proposals.
+    /// The entry was forwarded to a leader that has since been replaced. It was not committed, and never will be.
     #[error("the leader was lost after the proposal was forwarded to it")]
     LeaderLost,
     /// This member was removed from the cluster. The entry was never proposed.

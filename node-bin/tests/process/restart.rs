@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 use crate::{
     cluster::Cluster,
     lost_data::kubeadm_command,
-    member::{MemberProcess, Ports, SERVING, eventually_slow, get, url},
+    member::{MemberProcess, Ports, SERVING, eventually_slow, get, try_get, url},
 };
 
 const VERSION_SET: &str = "set initial cluster version";
@@ -158,4 +158,19 @@ fn a_member_rejected_by_a_3_8_cluster_names_the_flag_that_it_needs() {
     first.etcdctl(&format!("member add n1 --learner --peer-urls={peer}"));
     assert_names_flag(1);
     start(kubeadm_command(&cluster, 1), ports[1], &[FLAG], SERVING);
+}
+
+#[test]
+fn the_applied_index_gauge_is_set_after_a_restart_without_a_quorum() {
+    let cluster = Cluster::new(3, &[]);
+    let mut members = cluster.start();
+    call_with_retry(&members[0], request::put("k", "v"));
+    let applied = |member: &MemberProcess| member.metric("etcd_server_proposals_applied_total");
+    let before = applied(&members[0]).unwrap();
+    stop(members.remove(0));
+    drop(members);
+    let survivor = cluster.spawn(0);
+    eventually_slow("the gauge", || {
+        try_get(survivor.ports.client, "/metrics").is_some() && applied(&survivor) >= Some(before)
+    });
 }

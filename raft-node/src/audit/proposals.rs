@@ -1,4 +1,4 @@
-//! Checks that a proposal that failed with `LeaderLost` is never committed afterwards.
+//! Checks that a proposal that failed with `LeaderLost` is never committed, before or after the failure.
 
 use std::{
     collections::BTreeMap,
@@ -16,8 +16,6 @@ pub(super) struct Proposals {
     /// The hash of each proposal, by request ID.
     hashes: BTreeMap<u64, u64>,
     states: BTreeMap<u64, State>,
-    /// The highest commit index of any member.
-    committed: u64,
 }
 
 #[derive(Clone)]
@@ -25,17 +23,11 @@ enum State {
     Proposed,
     /// The payload was proposed more than once, so an entry cannot be attributed to one attempt.
     Repeated,
-    Failed {
-        member: MemberId,
-        committed: u64,
-    },
+    Applied,
+    Failed(MemberId),
 }
 
 impl Proposals {
-    pub(super) fn on_commit(&mut self, index: u64) {
-        self.committed = self.committed.max(index);
-    }
-
     pub(super) fn on_propose(&mut self, id: u64, data: &[u8]) {
         let hash = hash(data);
         self.hashes.insert(id, hash);
@@ -45,29 +37,37 @@ impl Proposals {
             .or_insert(State::Proposed);
     }
 
-    pub(super) fn on_failure(&mut self, id: u64, member: MemberId) {
-        if let Some(hash) = self.hashes.get(&id)
-            && let Some(state @ State::Proposed) = self.states.get_mut(hash)
+    pub(super) fn on_failure(&mut self, id: u64, member: MemberId) -> CheckResult {
+        match self
+            .hashes
+            .get(&id)
+            .and_then(|hash| self.states.get_mut(hash))
         {
-            let committed = self.committed;
-            *state = State::Failed { member, committed };
+            Some(state @ State::Proposed) => *state = State::Failed(member),
+            Some(State::Applied) => return Err(violation(member, "it had been applied")),
+            _ => {}
         }
+        Ok(())
     }
 
-    pub(super) fn on_apply(&self, entry: &Entry) -> CheckResult {
-        match self.states.get(&hash(&entry.data)) {
-            Some(State::Failed { member, committed }) if entry.index > *committed => {
-                Err(Violation {
-                    rule: "raft: a proposal is committed after it has failed",
-                    evidence: format!(
-                        "{member} failed a proposal when the commit index was {committed}, but it is entry {} of term {}",
-                        entry.index, entry.term
-                    ),
-                    is_local: false,
-                })
+    pub(super) fn on_apply(&mut self, entry: &Entry) -> CheckResult {
+        match self.states.get_mut(&hash(&entry.data)) {
+            Some(state @ State::Proposed) => *state = State::Applied,
+            Some(State::Failed(member)) => {
+                let fact = format!("it is entry {} of term {}", entry.index, entry.term);
+                return Err(violation(*member, &fact));
             }
-            _ => Ok(()),
+            _ => {}
         }
+        Ok(())
+    }
+}
+
+fn violation(member: MemberId, fact: &str) -> Violation {
+    Violation {
+        rule: "raft: a proposal that has failed is committed",
+        evidence: format!("{member} failed a proposal, but {fact}"),
+        is_local: false,
     }
 }
 

@@ -14,7 +14,7 @@
 //!
 //! Invariants:
 //!
-//! * A proposal that failed with `LeaderLost` is never committed afterwards.
+//! * A proposal that failed with `LeaderLost` is never committed.
 //! * A follower never uses a fence again after it has lifted it.
 //!
 //! The first invariant assumes that the old leader is not restarted as etcd or an older release while a proposal is in

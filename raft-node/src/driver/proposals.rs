@@ -163,6 +163,14 @@ impl ForwardedProposals {
         }
     }
 
+    /// Records a received snapshot whose last entry has `term`. It may contain any proposal up to that term, so those can
+    /// no longer be reported as lost.
+    pub(super) fn on_snapshot(&mut self, term: u64) {
+        for proposal in &mut self.queue {
+            proposal.is_fenced &= proposal.term > term;
+        }
+    }
+
     /// Handles an applied entry of `term`. Returns the requesters whose proposals can no longer be committed.
     pub(super) fn take_lost_before(&mut self, term: u64) -> Vec<Requester> {
         let mut lost = Vec::new();
@@ -246,6 +254,17 @@ mod tests {
         assert_eq!(forwarded.expire(Duration::from_secs(2)), []);
         assert_eq!(forwarded.take_lost_before(6), [requester(3)]);
         assert_eq!(forwarded.take_lost_before(7), [requester(4)]);
+    }
+
+    #[test]
+    fn a_proposal_that_a_snapshot_may_contain_times_out() {
+        let mut forwarded = ForwardedProposals::default();
+        forwarded.add(Duration::ZERO, 4, true, &[requester(1)]);
+        forwarded.add(Duration::ZERO, 5, true, &[requester(2)]);
+        forwarded.on_snapshot(4);
+        forwarded.add(Duration::ZERO, 5, true, &[requester(3)]);
+        assert_eq!(forwarded.take_lost_before(6), [2, 3].map(requester));
+        assert_eq!(forwarded.expire(Duration::from_secs(1)), [requester(1)]);
     }
 
     #[test]

@@ -190,8 +190,13 @@ impl Proposer {
         );
     }
 
+    /// Handles a received snapshot whose last entry has `term`.
+    pub(super) fn on_snapshot(&mut self, term: u64) {
+        self.forwarded.on_snapshot(term);
+    }
+
     /// Fails the fenced proposals that were forwarded in an earlier term than that of the entry at `applied`, so that their
-    /// clients need not wait for a timeout. They must not be resent, because a snapshot may have contained them.
+    /// clients need not wait for a timeout.
     pub(super) fn fail_lost(&mut self, cx: &mut Context, applied: u64) {
         let term = cx.raw_node.store().term_at(applied).unwrap_or_default();
         self.applied_term = self.applied_term.max(term);

@@ -70,6 +70,9 @@ impl Driver {
         let cx = &mut self.cx;
         for snapshot in self.persistence.finish(cx, number) {
             self.snapshots.on_received(&snapshot);
+            let metadata = snapshot.metadata.as_ref();
+            self.proposer
+                .on_snapshot(metadata.map_or(u64::MAX, |metadata| metadata.term));
             // Tell raft that the snapshot is applied, so that elections need not wait for its installation.
             if snapshot.index() > cx.log().applied {
                 cx.raw_node.advance_apply_to(snapshot.index());
