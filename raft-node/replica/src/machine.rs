@@ -100,16 +100,10 @@ impl<S: Application> Machine<S> {
                     }
                     let command = entry::read_command(bytes, &self.dropped_fields)
                         .map_err(unreadable_entry_error)?;
-                    let timer = shared
-                        .latencies
-                        .apply
-                        .sample()
-                        .map(|histogram| (histogram, Instant::now()));
+                    let started = Instant::now();
                     change_state(shared, |state| {
                         let output = state.execute_at(index, command)?;
-                        if let Some((histogram, started)) = timer {
-                            histogram.record(started.elapsed());
-                        }
+                        shared.latencies.apply.record(started.elapsed());
                         // Publish under the lock, so that a subscription created inside a read neither misses nor repeats a
                         // command.
                         shared.subscribers.publish(index, bytes);

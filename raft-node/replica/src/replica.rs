@@ -273,11 +273,8 @@ impl<S: Application> Replica<S> {
                         .await
                     {
                         Ok(Some(output)) => {
-                            if let Some(histogram) =
-                                self.supervisor.shared.latencies.proposal.sample()
-                            {
-                                histogram.record(started.elapsed());
-                            }
+                            let latencies = &self.supervisor.shared.latencies;
+                            latencies.proposal.record(started.elapsed());
                             return Ok(output);
                         }
                         Ok(None) => Error::new(ErrorKind::OutputLost, true),
