@@ -34,6 +34,7 @@
 //! Invariant: until it is canceled, each watcher receives complete revisions in ascending order, with no gaps or
 //! duplicates.
 
+mod access;
 mod catch_up;
 mod chunk;
 mod delivery;
@@ -187,7 +188,7 @@ impl WatchHub {
 
     fn follow(&self, source: RowSource) -> Result<Option<bool>, ApplyError> {
         let step = self.inner.with_registry(|registry, keyspace, wakers| {
-            follow(registry, keyspace, wakers, source).inspect_err(|_| {
+            follow(registry, &self.inner.shared, keyspace, wakers, source).inspect_err(|_| {
                 // The affected watchers become unsynced, so that `catch_up` can determine which of them need the
                 // unreadable rows.
                 if let Some(old) = registry.head.take() {
@@ -213,7 +214,9 @@ impl WatchHub {
     /// Returns an error if the store cannot be read. The hub remains usable: it identifies the streams that need the
     /// unreadable rows and marks only those as [broken](WatchStream::next_or_broken).
     pub fn catch_up(&self) -> Result<bool, ApplyError> {
-        let round = self.inner.with_registry(catch_up)?;
+        let round = self.inner.with_registry(|registry, keyspace, wakers| {
+            catch_up(registry, &self.inner.shared, keyspace, wakers)
+        })?;
         self.inner
             .shared
             .metrics
@@ -294,6 +297,11 @@ impl WatchStream {
             let delivered_revision = registry.head_for(keyspace).delivered;
             let revision = keyspace.current().max(delivered_revision);
             let accepted = outcome.and_then(|interval| {
+                // An auth change since `check_permission` may already have been applied to the other watchers.
+                let auth = &self.hub.shared.load().state.auth;
+                if !registry.streams[self.key as usize].may_watch(auth, &interval) {
+                    return Err(access::PERMISSION_DENIED.into());
+                }
                 let id = registry.choose_id(self.key, request.watch_id);
                 id.map(|id| (id, interval))
                     .ok_or_else(|| DUPLICATE_ID.into())

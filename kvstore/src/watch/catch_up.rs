@@ -17,7 +17,7 @@ use super::{
     options::Options,
     registry::{Registry, SyncState, WatcherRef},
 };
-use crate::{error::ApplyError, mvcc::keyspace::Keyspace};
+use crate::{error::ApplyError, mvcc::keyspace::Keyspace, reader::Shared};
 
 /// The watchers of one round, with their intervals.
 #[derive(Default)]
@@ -40,6 +40,7 @@ struct RoundGroup {
 /// Runs one round. Returns the number of events queued, or `None` if no watcher can make progress.
 pub(super) fn catch_up(
     registry: &mut MutexGuard<'_, Registry>,
+    shared: &Shared,
     keyspace: &Arc<Keyspace>,
     wakers: &mut Vec<Waker>,
 ) -> Result<Option<usize>, ApplyError> {
@@ -47,6 +48,7 @@ pub(super) fn catch_up(
         return Ok(None);
     }
     let last = registry.head_for(keyspace).delivered;
+    registry.cancel_denied(&shared.load().state.auth, last, wakers);
     let Some(round) = registry.start_round() else {
         return Ok(None);
     };

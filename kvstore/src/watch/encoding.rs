@@ -14,7 +14,7 @@ use prost::{
 };
 
 pub use self::cursor::MessageCursor;
-use super::notification::{Content, Notification};
+use super::notification::{Content, NO_WATCHER, Notification};
 use crate::{
     fields::field_len,
     mvcc::Event,
@@ -182,7 +182,7 @@ impl<'a> WatchMessage<'a> {
         match self.content {
             Content::Created => response.created = true,
             Content::Refused(reason) => {
-                response.created = true;
+                response.created = response.watch_id == NO_WATCHER;
                 response.canceled = true;
                 response.cancel_reason = reason.clone();
             }

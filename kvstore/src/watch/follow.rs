@@ -15,6 +15,7 @@ use super::{
 use crate::{
     error::ApplyError,
     mvcc::{Event, EventKind, keyspace::Keyspace},
+    reader::Shared,
 };
 
 /// The result of one delivery step.
@@ -29,6 +30,7 @@ pub(super) struct Step {
 /// Sends the next published revisions to synced watchers. Returns `None` if they cannot be read from `source`.
 pub(super) fn follow(
     registry: &mut MutexGuard<'_, Registry>,
+    shared: &Shared,
     keyspace: &Arc<Keyspace>,
     wakers: &mut Vec<Waker>,
     source: RowSource,
@@ -38,11 +40,18 @@ pub(super) fn follow(
     }
     let head = registry.head_for(keyspace);
     let delivered = head.delivered;
+    let partly_delivered = head.partly_delivered;
     let published = keyspace.current();
+    let auth = shared.load().state.auth.clone();
+    // The check visits every watcher, which can take too long for the fast path.
+    if source == RowSource::Memory && registry.needs_access_check(&auth) {
+        return Ok(None);
+    }
+    registry.cancel_denied(&auth, published, wakers);
     if delivered >= published {
         return Ok(Some(Step::default()));
     }
-    let span = (delivered + 1, head.partly_delivered.unwrap_or(published));
+    let span = (delivered + 1, partly_delivered.unwrap_or(published));
     let view = keyspace.unpinned_view();
     let limits = registry.current_limits();
     let unfiltered = Options::default();

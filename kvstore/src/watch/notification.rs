@@ -163,7 +163,8 @@ pub struct Notification {
 pub enum Content {
     /// The watcher was created.
     Created,
-    /// The watcher was not created, for this reason.
+    /// The watcher was not created, for this reason. If the notification has a watch ID, that watcher was canceled because
+    /// its [user](super::WatchStream::set_user) has lost access.
     Refused(String),
     /// The watcher was canceled by the client.
     Canceled,

@@ -10,6 +10,7 @@ use std::{
     task::Waker,
 };
 
+use bytes::Bytes;
 use slab::Slab;
 
 use super::{
@@ -24,7 +25,7 @@ use crate::mvcc::{
     keyspace::{FIRST_REVISION, Keyspace},
 };
 
-/// Maximum number of IDs that a stream remembers for watchers that were canceled by a compaction. The client may still
+/// Maximum number of IDs that a stream remembers for watchers that the server canceled. The client may still
 /// send cancel requests for them.
 const CANCELED_IDS_MAX: usize = 1024;
 
@@ -87,6 +88,8 @@ pub(super) struct Stream {
     pub progress_requested: bool,
     /// The client's address and user name, if the stream's owner has provided them.
     pub client: Option<(IpAddr, Box<[u8]>)>,
+    /// The user whose permissions limit the watchers, if any do.
+    pub user: Option<Bytes>,
 }
 
 /// The revision up to which events have been delivered to the synced watchers. That revision is pinned, so compaction
@@ -168,6 +171,8 @@ pub(super) struct Registry {
     pub unsynced_count: usize,
     /// The serial number of the newest watcher.
     pub last_serial: u64,
+    /// The auth revision that all watchers have been checked against, or `None` while auth is disabled.
+    pub checked_auth_revision: Option<u64>,
 }
 
 impl Registry {
@@ -354,20 +359,32 @@ impl Stream {
             canceled_ids: VecDeque::new(),
             progress_requested: false,
             client: None,
+            user: None,
         }
     }
 
     /// Notifies the client that compaction canceled a watcher.
     pub(super) fn cancel_compacted(&mut self, id: i64, compacted: i64, wakers: &mut Vec<Waker>) {
+        self.notify_canceled(id, 0, Content::Compacted(compacted), wakers);
+    }
+
+    /// Notifies the client that the server canceled a watcher.
+    pub(super) fn notify_canceled(
+        &mut self,
+        id: i64,
+        revision: i64,
+        content: Content,
+        wakers: &mut Vec<Waker>,
+    ) {
         if self.canceled_ids.len() == CANCELED_IDS_MAX {
             self.canceled_ids.pop_front();
         }
         self.canceled_ids.push_back(id);
-        let notification = Notification::new(id, 0, Content::Compacted(compacted));
+        let notification = Notification::new(id, revision, content);
         self.queue.push(notification, wakers);
     }
 
-    /// Removes the ID of a watcher that compaction canceled. Returns whether there was one with this ID.
+    /// Removes the ID of a watcher that the server canceled. Returns whether there was one with this ID.
     pub(super) fn take_canceled(&mut self, id: i64) -> bool {
         let position = self
             .canceled_ids

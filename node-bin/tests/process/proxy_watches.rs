@@ -277,6 +277,25 @@ async fn a_client_reauthenticates_if_its_watch_cannot_resume_with_its_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn enabling_auth_cancels_the_anonymous_watchers_that_share_an_upstream_watch() {
+    let member = MemberProcess::start_in_temp_dir(&["--bcrypt-cost=4"]);
+    let (proxy, anonymous) = start_grpc_proxy(&[member.ports.client], &[]);
+    let first = RawWatch::open(&anonymous, watch_request(0)).await;
+    let second = RawWatch::open(&anonymous, watch_request(0)).await;
+    enable_auth(&anonymous).await;
+    let root = client_for_user("root", proxy.ports.client);
+    root.put("k", "secret").await.unwrap();
+    for mut stream in [first, second] {
+        let response = stream.next().await.unwrap();
+        assert!(
+            response.canceled && response.events.is_empty(),
+            "{response:?}"
+        );
+        assert!(response.cancel_reason.contains("permission denied"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn many_watchers_of_one_stream_all_get_a_large_event() {
     let member = MemberProcess::start_in_temp_dir(&[]);
     let (_proxy, client) = start_grpc_proxy(&[member.ports.client], &[]);

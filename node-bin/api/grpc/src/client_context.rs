@@ -172,6 +172,14 @@ impl ClientContext {
         user.or_else(|| Some(self.client.common_name.as_deref()?.as_bytes()))
     }
 
+    /// The user whose permissions apply to the RPC: the authenticated one, or else the one that the certificate would
+    /// authenticate once auth is enabled. The name is empty for an anonymous client.
+    pub(super) fn permission_holder(&self) -> &[u8] {
+        let certified = self.common_name().filter(|_| self.token().is_none());
+        let user = self.user.get().map(User::as_bytes);
+        user.unwrap_or(certified.unwrap_or_default().as_bytes())
+    }
+
     /// The auth token, without its optional prefix.
     #[inline]
     pub fn token(&self) -> Option<&[u8]> {

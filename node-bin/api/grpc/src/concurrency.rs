@@ -120,8 +120,8 @@ impl<B: ServerBackend> Rpc<'_, B> {
         Ok((response.header, response.kvs.into_iter().next()))
     }
 
-    /// Watches keys for changes after `revision`. This does not check permissions, so the client must already have been
-    /// allowed to read the keys at that revision.
+    /// Watches keys for changes after `revision`. The client must already have been identified. The changes end if it
+    /// may not read the keys.
     pub fn changes(&self, key: Bytes, range_end: Bytes, revision: i64) -> Changes {
         let stream = Arc::new(self.backend.watch_hub().open());
         let request = WatchCreateRequest {
@@ -130,6 +130,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
             start_revision: revision + 1,
             ..Default::default()
         };
+        stream.set_user(self.client.permission_holder());
         stream.create(request, |_, _| Ok(()));
         Changes {
             _registration: self.register_watch_stream(&stream),
@@ -145,7 +146,7 @@ pub struct Changes {
 }
 
 impl Changes {
-    /// Returns the next events, or `None` if they have been compacted or cannot be read.
+    /// Returns the next events, or `None` if they have been compacted, or cannot or may not be read.
     pub async fn next(&mut self) -> Option<Arc<EventBatch>> {
         loop {
             match self.stream.next_or_broken().await?.content {

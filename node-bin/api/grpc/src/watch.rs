@@ -87,6 +87,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
                 let _span = self.start_step_span(&request);
                 let name = self.client.verified_user().unwrap_or_default();
                 stream.set_client(self.client.remote().ip(), name);
+                stream.set_user(self.client.permission_holder());
                 let is_created = stream.try_create(request, |key, range_end| {
                     self.check_watch_permission(user, key, range_end)
                         .map_err(cancel_reason)
@@ -102,8 +103,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         counted_request.record_success(0);
     }
 
-    /// Checks that the user may read these keys. The check runs only when a watcher is created, so an existing watcher
-    /// keeps working if the permission is revoked later.
+    /// Checks that the user may read these keys. The store checks again after every auth change.
     fn check_watch_permission(
         &self,
         user: Result<Identity>,
