@@ -46,8 +46,10 @@ pub(crate) async fn log_in(
             tracing::info!("revision when password checked became stale; retrying");
             continue;
         }
-        if let Tokens::Jwt(_) = &*backend.authentication().tokens {
-            response.token = sign(backend, &request.name, auth.revision()).await?;
+        if let Tokens::Jwt(_) = &*backend.authentication().tokens
+            && let Some(user) = auth.user(&request.name)
+        {
+            response.token = sign(backend, Claims::for_user(user, auth.revision())).await?;
         }
         return Ok(response);
     }
@@ -97,11 +99,7 @@ async fn propose(backend: &impl ServerBackend, name: Bytes) -> Result<Authentica
 }
 
 /// Signs a token on an offload thread, because signing with a large RSA key takes milliseconds.
-async fn sign(backend: &impl ServerBackend, name: &Bytes, revision: u64) -> Result<Bytes> {
-    let claims = Claims {
-        username: String::from_utf8_lossy(name).into_owned(),
-        revision,
-    };
+async fn sign(backend: &impl ServerBackend, claims: Claims) -> Result<Bytes> {
     let tokens = backend.authentication().tokens.clone();
     let sign_task = backend.offload().compute(move || match &*tokens {
         Tokens::Jwt(tokens) => tokens.sign(&claims, SystemTime::now()),

@@ -143,6 +143,35 @@ async fn signed_tokens_are_valid_until_the_auth_revision_changes() {
 }
 
 #[tokio::test]
+async fn a_new_password_revokes_only_the_signed_tokens_of_its_user() {
+    let key = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../member/auth/tests/fixtures/jwt/ec256.pem"
+    );
+    let server = Server::with_users(&format!("jwt,sign-method=ES256,priv-key={key}")).await;
+    let root = server.log_in("root", "root").await.unwrap();
+    let change_password = |name: &'static str| {
+        let request = AuthUserChangePasswordRequest {
+            name: name.into(),
+            password: "new".into(),
+            ..Default::default()
+        };
+        server.call_as(&root, "etcdserverpb.Auth/UserChangePassword", request)
+    };
+    // Each of these calls raises the auth revision.
+    for name in ["u", "u", "root"] {
+        change_password(name).await.unwrap();
+    }
+    assert_eq!(change_password("root").await, rejected(InvalidAuthToken));
+    let list_users =
+        |client| server.call_as(client, "etcdserverpb.Auth/UserList", AuthUserListRequest {});
+    assert_eq!(list_users(&root).await, rejected(InvalidAuthToken));
+    let new_root = server.log_in("root", "new").await.unwrap();
+    assert!(list_users(&new_root).await.is_ok());
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn authentication_errors_match_etcd() {
     let server = Server::start().await;
     let error_message =

@@ -16,7 +16,9 @@ use base64::{
     engine::general_purpose::{GeneralPurpose, NO_PAD},
 };
 use go_fmt::{quoted, quoted_list};
+use kvstore::{auth::AuthStore, pb::authpb::User};
 use node_go::duration;
+use ring::digest::{SHA256, digest};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
@@ -45,6 +47,36 @@ pub struct Claims {
     pub username: String,
     /// The auth revision at login.
     pub revision: u64,
+    /// Identifies the password that was used to log in. Tokens from etcd and other signers do not have this claim.
+    pub password_digest: Option<String>,
+}
+
+impl Claims {
+    /// Returns the claims for a user who has just logged in.
+    pub fn for_user(user: &User, revision: u64) -> Claims {
+        Claims {
+            username: String::from_utf8_lossy(&user.name).into_owned(),
+            revision,
+            password_digest: Some(password_digest(user)),
+        }
+    }
+
+    /// Whether the user has been deleted or has changed their password since the login.
+    pub fn is_revoked(&self, auth: &AuthStore) -> bool {
+        let Some(digest) = &self.password_digest else {
+            return false;
+        };
+        // Compare only after an auth change. This member may be behind the signer, and members that once ran etcd 3.4
+        // have different hashes for the same password.
+        self.revision < auth.revision()
+            && (auth.user(self.username.as_bytes()))
+                .is_none_or(|user| password_digest(user) != *digest)
+    }
+}
+
+/// A digest of the stored hash. It does not help to guess the password, because the hash contains a random salt.
+fn password_digest(user: &User) -> String {
+    BASE64.encode(&digest(&SHA256, &user.password).as_ref()[..16])
 }
 
 #[derive(Deserialize)]
@@ -56,6 +88,7 @@ struct JwtHeader {
 struct StoredClaims {
     exp: Option<f64>,
     nbf: Option<f64>,
+    password_digest: Option<String>,
     revision: f64,
     username: String,
 }
@@ -111,13 +144,16 @@ impl JwtTokens {
     pub fn sign(&self, claims: &Claims, now: SystemTime) -> Option<String> {
         // The fields are in alphabetical order, as in etcd's tokens.
         let header = json!({"alg": self.method, "typ": "JWT"});
-        let claims = json!({
+        let mut payload = json!({
             "exp": unix_seconds(now + self.ttl) as u64,
             "revision": claims.revision,
             "username": claims.username,
         });
+        if let Some(digest) = &claims.password_digest {
+            payload["password_digest"] = digest.as_str().into();
+        }
         let encode_segment = |json: Value| BASE64.encode(json.to_string());
-        let message = format!("{}.{}", encode_segment(header), encode_segment(claims));
+        let message = format!("{}.{}", encode_segment(header), encode_segment(payload));
         let signature = BASE64.encode(self.keys.sign(message.as_bytes())?);
         Some(format!("{message}.{signature}"))
     }
@@ -139,6 +175,7 @@ impl JwtTokens {
         (is_active && !is_expired).then_some(Claims {
             username: claims.username,
             revision: claims.revision as u64,
+            password_digest: claims.password_digest,
         })
     }
 }

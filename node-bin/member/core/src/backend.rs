@@ -291,6 +291,7 @@ pub async fn try_identify(
         (Some(token), Tokens::Simple(tokens)) => simple_token_user(backend, tokens, token).await?,
         (Some(token), Tokens::Jwt(tokens)) => {
             let claims = tokens.verify(token, SystemTime::now());
+            let claims = claims.filter(|claims| !claims.is_revoked(&backend.reader().auth()));
             let claims = claims.ok_or(ApplyError::InvalidAuthToken)?;
             return Ok(Identity {
                 username: claims.username.into(),

@@ -27,6 +27,7 @@ fn root_claims() -> Claims {
     Claims {
         username: "root".into(),
         revision: 3,
+        password_digest: None,
     }
 }
 
