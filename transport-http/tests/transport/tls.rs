@@ -3,6 +3,7 @@
 mod certificates;
 mod files;
 mod forms;
+mod open_connections;
 
 use std::{sync::Arc, time::Duration};
 

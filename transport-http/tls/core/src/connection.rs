@@ -20,8 +20,9 @@ use transport_http_net::{
 use super::{
     alert::AlertingStream,
     certificate::CertificateNames,
+    chain::Purpose,
     fields::ParsedCertificate,
-    origin::CheckedStream,
+    open_connections::CheckedStream,
     rejection::{parse_failure, run_handshake},
     reload::Tls,
     validity::{ValidityPeriod, capture_presented_validity},
@@ -165,9 +166,14 @@ pub struct SecureConnection {
 
 impl Tls {
     async fn connect(&self, io: BoxIo, url: &PeerUrl) -> Result<BoxIo, HandshakeError> {
-        Ok(Box::new(AlertingStream::new(
-            self.handshake(io, url).await?,
-        )))
+        let generation = self.generation();
+        let stream = self.handshake(io, url).await?;
+        let chain = stream.get_ref().1.peer_certificates();
+        Ok(Box::new(CheckedStream {
+            open: self.watch_connection(Purpose::Server, chain, generation),
+            io: AlertingStream::new(stream),
+            _origin: None,
+        }))
     }
 
     async fn handshake(
@@ -193,6 +199,7 @@ impl Tls {
         io: BoxIo,
         remote: IpAddr,
     ) -> Result<SecureConnection, HandshakeError> {
+        let generation = self.generation();
         let Some(config) = self.current_configs().await.server.clone() else {
             return Err(HandshakeError::new(
                 HandshakeCause::BadCertificate,
@@ -224,6 +231,7 @@ impl Tls {
         };
         Ok(SecureConnection {
             io: Box::new(CheckedStream {
+                open: self.watch_connection(Purpose::Client, certificates, generation),
                 io: stream,
                 _origin: origin,
             }),

@@ -159,6 +159,7 @@ pub(super) struct TlsConfigs {
     pub(super) client: Arc<ClientConfig>,
     /// `None` without a certificate.
     pub(super) server: Option<Arc<ServerConfig>>,
+    pub(super) verifier: Arc<Verifier>,
 }
 
 impl TlsConfigs {
@@ -190,10 +191,16 @@ impl TlsConfigs {
             )?)),
             None => None,
         };
-        let client = client_config(settings, &provider, client_cert.or(server_cert), verifier)?;
+        let client = client_config(
+            settings,
+            &provider,
+            client_cert.or(server_cert),
+            Arc::clone(&verifier),
+        )?;
         Ok(TlsConfigs {
             client: Arc::new(client),
             server,
+            verifier,
         })
     }
 }

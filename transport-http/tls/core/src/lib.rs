@@ -38,6 +38,7 @@ mod fields;
 mod files;
 #[doc(hidden)]
 pub mod internal;
+mod open_connections;
 mod origin;
 mod pem;
 mod policies;

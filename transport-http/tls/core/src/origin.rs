@@ -3,17 +3,14 @@
 //! etcd: client/pkg/transport/listener_tls.go, `checkCertSAN`.
 
 use std::{
-    io::{self, IoSlice},
+    io,
     net::IpAddr,
-    pin::Pin,
     sync::{Arc, Weak},
-    task::{Context, Poll},
 };
 
 use futures_util::{StreamExt, stream};
 use go_fmt::quoted;
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use transport_http_net::{
     BoxFuture, HandshakeCause, HandshakeError,
     internal::{Resolver, reverse_lookup},
@@ -129,52 +126,6 @@ impl SanChecker {
             }
         }
         outcome
-    }
-}
-
-/// An accepted connection that keeps its [`Origin`] confirmed until it is dropped.
-pub(super) struct CheckedStream<S> {
-    pub(super) io: S,
-    pub(super) _origin: Option<Arc<Origin>>,
-}
-
-impl<S: AsyncRead + Unpin> AsyncRead for CheckedStream<S> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_read(cx, buf)
-    }
-}
-
-impl<S: AsyncWrite + Unpin> AsyncWrite for CheckedStream<S> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.io).poll_write(cx, buf)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bufs: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.io).poll_write_vectored(cx, bufs)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.io.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_shutdown(cx)
     }
 }
 

@@ -13,6 +13,7 @@ use transport_http_net::{HandshakeFailures, internal::Side};
 use super::{
     error::TlsError,
     files::{FileContents, TlsConfigs},
+    open_connections::OpenConnections,
     origin::SanChecker,
     revocation::RevocationFile,
     settings::TlsSettings,
@@ -25,7 +26,8 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// A member's certificates, keys and trusted CAs. Clones share the same state.
 ///
 /// Before each handshake, the files are reloaded if the last check was more than a second ago. etcd does this for
-/// certificates; this type also reloads the CAs and the revocation list. Existing connections stay open.
+/// certificates; this type also reloads the CAs and the revocation list. An open connection is closed within
+/// about a second if the revocation list has its certificate, or the CA file no longer has its CA.
 ///
 /// Invariant: if a new certificate, key or CA file is unusable, the last good ones stay in use. While the revocation list
 /// is unusable or larger than 256 MiB, every handshake that needs it fails. Both errors are logged.
@@ -53,6 +55,7 @@ struct TlsState {
     loaded: Mutex<LoadedFiles>,
     san_checker: SanChecker,
     dial_failures: HandshakeFailures,
+    open_connections: OpenConnections,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -72,6 +75,7 @@ struct LoadedFiles {
     /// When the last check of the files started.
     checked_at: Instant,
     is_checking: bool,
+    reload_count: u64,
 }
 
 impl Tls {
@@ -162,9 +166,11 @@ impl Tls {
                 last_error: None,
                 checked_at: Instant::now(),
                 is_checking: false,
+                reload_count: 0,
             }),
             san_checker: SanChecker::system(),
             dial_failures: HandshakeFailures::new(recorder.clone(), Side::Dial),
+            open_connections: OpenConnections::default(),
         })))
     }
 
@@ -214,7 +220,27 @@ impl Tls {
             // Fails only when the runtime shuts down, which also cancels the handshake.
             let _ = tokio::task::spawn_blocking(move || state.reload()).await;
         }
+        self.loaded_configs()
+    }
+
+    pub(super) fn loaded_configs(&self) -> Arc<TlsConfigs> {
         Arc::clone(&self.0.loaded.lock().configs)
+    }
+
+    pub(super) fn open_connections(&self) -> &OpenConnections {
+        &self.0.open_connections
+    }
+
+    /// Whether a CA file or a revocation list is in use and may be reloaded.
+    pub(super) fn reloads_trust(&self) -> bool {
+        let has_files = self.settings().trusted_ca_file.is_some() || self.0.crl.is_some();
+        has_files && self.0.reload_interval.is_some() && !self.settings().self_signed
+    }
+
+    /// A number that increases after any of the files has been reloaded.
+    pub(super) fn generation(&self) -> u64 {
+        let crl_count = self.0.crl.as_ref().map_or(0, |crl| crl.reload_count());
+        self.0.loaded.lock().reload_count + crl_count
     }
 }
 
@@ -244,6 +270,7 @@ impl TlsState {
                 tracing::info!(settings = %self.settings.summary(), "reloaded changed TLS files");
                 loaded.contents = contents;
                 loaded.configs = Arc::new(configs);
+                loaded.reload_count += 1;
                 loaded.last_error = None;
             }
             Err(error) => {

@@ -11,7 +11,10 @@ use std::{
     fs::{File, Metadata},
     mem,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::SeqCst},
+    },
     time::{Duration, Instant, SystemTime},
 };
 
@@ -33,6 +36,8 @@ pub(super) struct RevocationFile {
     list: Mutex<Result<Arc<RevokedSerials>, String>>,
     /// The last list that was usable.
     last_usable: Mutex<Option<Arc<RevokedSerials>>>,
+    /// How many times a changed list has been loaded.
+    reload_count: AtomicU64,
     /// Locked for the duration of a check.
     detector: Arc<tokio::sync::Mutex<ChangeDetector>>,
 }
@@ -82,6 +87,7 @@ impl RevocationFile {
             path: path.to_owned(),
             last_usable: Mutex::new(list.clone().ok()),
             list: Mutex::new(list),
+            reload_count: AtomicU64::new(0),
             detector: Arc::new(detector.into()),
         })
     }
@@ -94,10 +100,14 @@ impl RevocationFile {
         })
     }
 
-    /// Returns the last usable list, which applies to outgoing connections. etcd does not check revocation for outgoing
-    /// connections at all, so an unusable file must not block them.
+    /// Returns the last usable list, which applies to outgoing and to open connections. etcd does not check revocation
+    /// for those at all, so an unusable file must not block them.
     pub(super) fn last_usable(&self) -> Option<Arc<RevokedSerials>> {
         self.last_usable.lock().clone()
+    }
+
+    pub(super) fn reload_count(&self) -> u64 {
+        self.reload_count.load(SeqCst)
     }
 
     /// Waits for any running check of the file, and starts a new check if the last one is older than `interval`. The
@@ -129,7 +139,10 @@ impl RevocationFile {
         let previous = mem::replace(&mut *self.list.lock(), list.clone());
         match &list {
             _ if list == previous => {}
-            Ok(_) => tracing::info!(path = %self.path.display(), "reloaded the revocation list"),
+            Ok(_) => {
+                self.reload_count.fetch_add(1, SeqCst);
+                tracing::info!(path = %self.path.display(), "reloaded the revocation list");
+            }
             Err(error) => log_unusable(error),
         }
     }

@@ -20,7 +20,8 @@ use super::{
     algorithms::ALGORITHMS,
     authorities::Authorities,
     certificate::{CertificateNames, serial},
-    chain::Purpose,
+    chain::{ChainError, Purpose},
+    crl::RevokedSerials,
     end_entity::simplify,
     rejection::{from_chain_error, parse_failure, reject_certificate},
     revocation::RevocationFile,
@@ -49,20 +50,9 @@ impl CertificateRules {
             (Some(crl), Purpose::Client) => Some(crl.list()?),
             (Some(crl), Purpose::Server) => crl.last_usable(),
         };
-        let Some(revoked) = revoked else {
-            return Ok(());
-        };
-        for certificate in std::iter::once(end_entity).chain(intermediates) {
-            let serial = serial(certificate).map_err(parse_failure)?;
-            if revoked.contains(&serial) {
-                let hex: String = serial.iter().map(|byte| format!("{byte:02x}")).collect();
-                return Err(HandshakeError::new(
-                    HandshakeCause::Revoked,
-                    format!("transport: certificate serial {hex} revoked"),
-                ));
-            }
-        }
-        Ok(())
+        revoked.map_or(Ok(()), |revoked| {
+            check_serials(&revoked, end_entity, intermediates)
+        })
     }
 
     fn check_names(&self, end_entity: &CertificateDer<'_>) -> Result<(), HandshakeError> {
@@ -85,6 +75,24 @@ impl CertificateRules {
             ),
         ))
     }
+}
+
+fn check_serials(
+    revoked: &RevokedSerials,
+    end_entity: &CertificateDer<'_>,
+    intermediates: &[CertificateDer<'_>],
+) -> Result<(), HandshakeError> {
+    for certificate in std::iter::once(end_entity).chain(intermediates) {
+        let serial = serial(certificate).map_err(parse_failure)?;
+        if revoked.contains(&serial) {
+            let hex: String = serial.iter().map(|byte| format!("{byte:02x}")).collect();
+            return Err(HandshakeError::new(
+                HandshakeCause::Revoked,
+                format!("transport: certificate serial {hex} revoked"),
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Checks that the certificate is valid for the server name. The check in rustls is not used, because it rejects
@@ -157,6 +165,27 @@ impl Verifier {
                 .unwrap_or_default(),
             authorities,
             rules,
+        }
+    }
+
+    /// Returns why a chain that was accepted at `opened_at` must no longer be trusted, if there is a reason.
+    pub(super) fn distrust(
+        &self,
+        purpose: Purpose,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        opened_at: UnixTime,
+    ) -> Option<String> {
+        if let Some(revoked) = self.rules.crl.as_ref().and_then(|crl| crl.last_usable())
+            && let Err(error) = check_serials(&revoked, end_entity, intermediates)
+        {
+            return Some(error.to_string());
+        }
+        let authorities = self.authorities.as_ref()?;
+        match authorities.verify(purpose, end_entity, intermediates, opened_at) {
+            // A renewed CA certificate has the same key, but another validity period.
+            Ok(()) | Err(ChainError::Expired { .. } | ChainError::NotValidYet { .. }) => None,
+            Err(_) => Some("its CA is no longer trusted".into()),
         }
     }
 }
