@@ -282,10 +282,9 @@ impl ClientUrls {
         let extra_routes = if config.enable_grpc_gateway {
             let gateway = gateway::router(Arc::clone(&self.services));
             let tls = &config.client_tls.settings;
-            match tls.client_cert_auth || tls.trusted_ca_file.is_some() {
-                true => self.access().restrict_origins(gateway),
-                false => gateway,
-            }
+            let has_client_certificates = tls.client_cert_auth || tls.trusted_ca_file.is_some();
+            self.access()
+                .restrict_origins(gateway, has_client_certificates)
         } else {
             Router::new()
         };

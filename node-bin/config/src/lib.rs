@@ -266,6 +266,7 @@ pub struct Config {
     pub warning_apply_duration: Duration,
     pub warning_unary_request_duration: Duration,
     pub watch_progress_interval: Duration,
+    /// Empty unless `--cors` is set, because only an explicit `*` opens the JSON gateway to all web pages.
     pub cors: BTreeSet<String>,
     pub host_whitelist: BTreeSet<String>,
     pub metrics: MetricsDetail,

@@ -254,6 +254,13 @@ impl Settings {
         self.decode(name)
     }
 
+    /// Like [`get`](Self::get), but returns an empty value instead of the flag's default.
+    pub(crate) fn without_default<T: SettingType>(&self, name: &str) -> T {
+        check_read(name, T::can_hold);
+        let value = self.values.get(name).cloned().unwrap_or_default();
+        serde_json::from_value(value).unwrap_or_default()
+    }
+
     fn decode<T: DeserializeOwned + Default>(&self, name: &str) -> T {
         serde_json::from_value(self.value(name)).unwrap_or_default()
     }

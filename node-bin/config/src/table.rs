@@ -235,7 +235,8 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
         flag("cipher-suites", List, "", Used,
             "Comma-separated list of allowed TLS 1.2 cipher suites. If empty, all supported suites are allowed."),
         flag("cors", Origins, "*", Used,
-            "Comma-separated list of origins allowed to make cross-origin (CORS) requests. * allows any origin.").logged(),
+            "Comma-separated list of origins allowed to make cross-origin (CORS) requests. * allows any origin, but \
+             opens the JSON gateway to web pages only if it is set explicitly.").logged(),
         flag("host-whitelist", Set, "*", Used,
             "Comma-separated list of host names accepted in the Host header of HTTP requests. * allows any host.").logged(),
         flag("tls-min-version", Text, "TLS1.2", Used,

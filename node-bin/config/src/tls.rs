@@ -67,6 +67,8 @@ pub(super) fn read_peers(
     }
     if is_any_secure([listen_urls]) {
         check_restrictions(&tls, ["peer-", "peer-"])?;
+    } else if tls.settings.client_cert_auth {
+        return cert_auth_without_tls("peer-", "peer");
     }
     warn_about_plaintext(&tls, listen_urls, Audience::Peers, notes);
     Ok(tls)
@@ -90,6 +92,9 @@ pub(super) fn read_clients(
         protocols: CLIENT_PROTOCOLS.map(Into::into).into(),
         ..read(settings, ["", "client-"], uses_tls, &mut Vec::new())?
     };
+    if tls.client_cert_auth && !is_any_secure([urls[0], urls[1]]) {
+        return cert_auth_without_tls("", "client");
+    }
     let auto = settings.get("auto-tls");
     if !uses_tls {
         let tls = TlsConfig {
@@ -149,7 +154,19 @@ fn check_restrictions(
             "{flag} cannot be enforced, because client certificates are not required; add --{prefix}trusted-ca-file"
         ));
     }
+    if settings.trusted_ca_file.is_none() {
+        return invalid(format!(
+            "{flag} would accept certificates from every CA that the system trusts; add --{prefix}trusted-ca-file"
+        ));
+    }
     Ok(())
+}
+
+fn cert_auth_without_tls<T>(prefix: &str, port: &str) -> Result<T, LoadError> {
+    invalid(format!(
+        "--{prefix}client-cert-auth cannot be enforced, because no {port} URL uses TLS; use https in \
+         --listen-{port}-urls, or remove --{prefix}client-cert-auth"
+    ))
 }
 
 fn is_any_secure<const N: usize>(urls: [&Vec<Url>; N]) -> bool {

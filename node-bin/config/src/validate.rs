@@ -140,7 +140,7 @@ pub(super) fn build(
         warning_unary_request_duration: positive_duration("warning-unary-request-duration"),
         watch_progress_interval: positive_duration("watch-progress-notify-interval")
             .max(WATCH_PROGRESS_INTERVAL_MIN),
-        cors: settings.get("cors"),
+        cors: settings.without_default("cors"),
         host_whitelist: settings.get("host-whitelist"),
         metrics: match settings.text("metrics") {
             "extensive" => MetricsDetail::Extensive,

@@ -243,3 +243,43 @@ fn a_request_may_have_long_headers() {
     );
     assert_eq!(response.status, 200);
 }
+
+#[test]
+fn a_web_page_reaches_the_gateway_only_from_a_listed_or_its_own_origin() {
+    let requests = [
+        ("127.0.0.1:1", "https://other.example"),
+        ("127.0.0.1:1", "null"),
+        ("127.0.0.1:1", "http://127.0.0.1:2"),
+        ("named.example:1", "http://named.example:1"),
+        ("127.0.0.1:1", "http://127.0.0.1:1"),
+        ("[::1]", "http://[::1]"),
+        ("localhost:1", "http://localhost:1"),
+    ];
+    for (flag, statuses) in [
+        ("--cors=", [403, 403, 403, 403, 200, 200, 200]),
+        ("--cors=*", [200; 7]),
+        (
+            "--cors=https://other.example:443",
+            [200, 403, 403, 403, 200, 200, 200],
+        ),
+        (
+            "--host-whitelist=*,named.example",
+            [403, 403, 403, 200, 200, 200, 200],
+        ),
+    ] {
+        let member = MemberProcess::start_in_temp_dir(&[flag]);
+        let put = |headers: &[(&str, &str)]| {
+            send(
+                member.ports.client,
+                "POST",
+                "/v3/kv/put",
+                headers,
+                r#"{"key":"YQ=="}"#,
+            )
+            .status
+        };
+        let actual = requests.map(|(host, origin)| put(&[("host", host), ("origin", origin)]));
+        assert_eq!(actual, statuses, "{flag}");
+        assert_eq!(put(&[("host", "named.example:1")]), 200, "a program");
+    }
+}

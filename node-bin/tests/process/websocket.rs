@@ -130,7 +130,6 @@ fn tokens_hosts_and_origins_are_checked_as_for_other_requests() {
         ),
         (format!("Authorization: {token}"), true),
         ("Origin: https://page.example:8443".into(), false),
-        ("Origin: http://member".into(), false),
     ] {
         let mut socket = Socket::open(&member, "/v3/kv/range", &format!("{header}\r\n"));
         let has_protocol_header = socket.head.contains("sec-websocket-protocol: Bearer\r\n");
@@ -142,8 +141,11 @@ fn tokens_hosts_and_origins_are_checked_as_for_other_requests() {
             "{header}: {response}"
         );
     }
-    let foreign = Socket::open(&member, "/v3/watch", "Origin: https://other.example\r\n");
-    assert!(foreign.head.starts_with("HTTP/1.1 403"));
+    // The second origin is the same as the request's, but its name could have been rebound.
+    for origin in ["https://other.example", "http://member"] {
+        let foreign = Socket::open(&member, "/v3/watch", &format!("Origin: {origin}\r\n"));
+        assert!(foreign.head.starts_with("HTTP/1.1 403"));
+    }
     let allowlisted_member =
         MemberProcess::start_in_temp_dir(&["--host-whitelist=localhost,127.0.0.1"]);
     assert!(

@@ -3,8 +3,11 @@
 //!
 //! Invariant: a plaintext request for a host that is not on the allowlist never reaches an endpoint. This prevents DNS
 //! rebinding attacks, in which a web page points its own host name at a member's address.
+//!
+//! Invariant: a web page reaches the JSON gateway only if its origin is listed, or if it is the member's own origin under
+//! a name that cannot be rebound.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use axum::{
     Router,
@@ -18,9 +21,10 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use node_go::http::{error, foreign_origin, redirect_to_clean_path};
 use node_grpc::client_context::ClientInfo;
 
-use super::gateway::{drain, upgrade};
+use super::gateway::drain;
 
-/// The allowed origins and hosts. A list that is empty or contains `*` allows everything.
+/// The allowed origins and hosts. A list that is empty or contains `*` allows everything, except that the JSON
+/// gateway admits only what is listed.
 #[derive(Clone, Debug)]
 pub struct Access {
     /// Origins whose pages may send requests.
@@ -36,11 +40,40 @@ impl Access {
         routes.route_layer(from_fn_with_state(Arc::new(self), enforce_host))
     }
 
-    /// Protects routes that require a TLS client certificate against cross-site requests. A browser presents its
-    /// certificate no matter which page made the request, so only explicitly listed origins are allowed.
+    /// Protects the JSON gateway against requests from web pages. Other clients send no `Origin` header.
+    ///
+    /// `has_client_certificates` says whether TLS clients must present one. A browser presents its certificate no matter
+    /// which page made the request, so `*` is then not enough.
     #[doc(hidden)]
-    pub fn restrict_origins(self, routes: Router) -> Router {
-        routes.route_layer(from_fn_with_state(Arc::new(self), enforce_origin))
+    pub fn restrict_origins(self, routes: Router, has_client_certificates: bool) -> Router {
+        let state = (Arc::new(self), has_client_certificates);
+        routes.route_layer(from_fn_with_state(state, enforce_origin))
+    }
+
+    /// Returns why a request from a web page is rejected, if it is.
+    fn origin_rejection(
+        &self,
+        request: &Request,
+        has_client_certificates: bool,
+    ) -> Option<&'static str> {
+        let origin = request.headers().get(header::ORIGIN)?;
+        let is_secure = is_secure(request);
+        let uses_certificate = is_secure && has_client_certificates;
+        if self.lists_origin(origin) || (self.origins.contains("*") && !uses_certificate) {
+            return None;
+        }
+        if foreign_origin(request).is_some() {
+            return Some(
+                "web pages from this origin may not use the JSON gateway; to allow it, add the origin to --cors",
+            );
+        }
+        // With DNS rebinding, another site's page has the same origin as the request.
+        let host = request_host(request);
+        let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+        let is_own = is_secure || is_address || host == "localhost" || self.hosts.contains(&host);
+        (!is_own).then_some(
+            "web pages may not use the JSON gateway under this host name; to allow it, add the name to --host-whitelist",
+        )
     }
 
     /// Whether an origin is explicitly listed. Listed origins always include a port, whereas browsers omit the default
@@ -86,17 +119,14 @@ async fn enforce_host(State(access): State<Arc<Access>>, request: Request, next:
 }
 
 async fn enforce_origin(
-    State(access): State<Arc<Access>>,
+    State((access, has_client_certificates)): State<(Arc<Access>, bool)>,
     request: Request,
     next: Next,
 ) -> Response {
-    if is_secure(&request)
-        && foreign_origin(&request).is_some_and(|origin| !access.lists_origin(origin))
-    {
-        let message = "web pages from this origin may not use a client certificate; to allow it, add the origin to --cors";
-        return error(StatusCode::FORBIDDEN, message);
+    match access.origin_rejection(&request, has_client_certificates) {
+        Some(message) => error(StatusCode::FORBIDDEN, message),
+        None => next.run(request).await,
     }
-    next.run(request).await
 }
 
 fn allows(list: &BTreeSet<String>, name: &str) -> bool {
@@ -114,11 +144,6 @@ pub(super) async fn enforce_access(
         return rejection;
     }
     let origin = allowed_origin(&access.origins, request.headers());
-    // Browsers do not apply CORS to WebSockets, so the server has to check the origin itself.
-    if origin.is_none() && upgrade::is_requested(&request) && foreign_origin(&request).is_some() {
-        let message = "web pages from this origin may not open a WebSocket; to allow it, add the origin to --cors";
-        return error(StatusCode::FORBIDDEN, message);
-    }
     let mut response = if request.method() == Method::OPTIONS {
         Response::new(Body::empty())
     } else if let Some(redirect) = redirect_to_clean_path(request.uri()) {

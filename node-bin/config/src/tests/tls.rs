@@ -6,11 +6,10 @@ use super::*;
 
 #[test]
 fn certificates_are_not_read_for_plaintext_client_urls() {
-    let Loaded { config, notes } = load_ok("--cert-file=missing --client-cert-auth");
+    let Loaded { config, notes } = load_ok("--cert-file=missing");
     assert!(!config.client_tls.is_wanted());
     let url = || "http://localhost:2379".to_string();
     assert!(notes.contains(&Note::CertificateUnused(Audience::Clients, url())));
-    assert!(notes.contains(&Note::CertAuthUnused(Audience::Clients, url())));
 }
 
 #[test]
@@ -108,6 +107,14 @@ fn a_tls_port_restriction_is_enforced_or_rejected() {
                 "{error}"
             );
         }
+        let (error, _) = load_error(&format!("{files} {}", cert_auth_flags[0]));
+        assert!(
+            error.contains(&format!("add --{prefix}trusted-ca-file")),
+            "{error}"
+        );
+        let plaintext = files.replace("https", "http");
+        let (error, _) = load_error(&format!("{plaintext} {}", cert_auth_flags.join(" ")));
+        assert!(error.contains("URL uses TLS; use https"), "{error}");
         load_ok(&format!(
             "{urls} --{prefix}auto-tls {}=false --{prefix}trusted-ca-file=",
             cert_auth_flags[0]

@@ -31,6 +31,8 @@ const UNQUOTED_NUMBER: &str =
 const UNUSABLE_URL: &str = "Such a URL is a mistake: no client can use it.";
 /// Why an empty value is accepted.
 const EMPTY_VALUE: &str = "An empty value means the default, as for other settings.";
+/// Why `--client-cert-auth` needs a TLS URL.
+const UNCHECKED_CERTIFICATES: &str = "etcd starts, and admits clients without a certificate.";
 
 /// Every known difference.
 pub const ALL: &[KnownDifference] = &[
@@ -67,6 +69,18 @@ pub const ALL: &[KnownDifference] = &[
         "--listen-client-urls=https://127.0.0.1:{c} --auto-tls --client-cert-auth",
         "verdict",
         "Go's starts, and asks no client for a certificate.",
+    ),
+    known("--client-cert-auth", "verdict", UNCHECKED_CERTIFICATES),
+    known("--peer-client-cert-auth", "verdict", UNCHECKED_CERTIFICATES),
+    known(
+        "--trusted-ca-file=missing.crt --client-cert-auth",
+        "verdict",
+        UNCHECKED_CERTIFICATES,
+    ),
+    known(
+        "file client-transport-security:\n  client-cert-auth: true\n  trusted-ca-file: missing.crt",
+        "verdict",
+        UNCHECKED_CERTIFICATES,
     ),
     known("--cipher-suites=", "verdict", EMPTY_VALUE),
     known("file peer-transport-security:", "verdict", EMPTY_VALUE),
