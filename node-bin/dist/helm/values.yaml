@@ -106,10 +106,10 @@ service:
 # Allows only the members to reach the peer port.
 networkPolicy:
   enabled: true
-  # Who may reach the client port, in the syntax of an ingress rule's `from`. An empty list allows everyone, even in a
-  # namespace that denies ingress by default.
+  # Who may reach the client port, in the syntax of an ingress rule's `from`. An empty list allows the release's
+  # namespace, or everyone if clients must authenticate.
   clientsFrom: []
-  # The same for the metrics port, which also serves the web console.
+  # Who may reach the metrics port, which also serves the web console. An empty list allows everyone.
   metricsFrom: []
   # Additional ingress rules, for example for a service mesh.
   extraIngress: []

@@ -53,3 +53,9 @@ Instead, require a certificate for this release's pods. That also keeps out clie
 {{- end }}
 {{- end }}
 {{- end }}
+
+{{/* "true" if clients must present a certificate or log in, and otherwise empty. */}}
+{{- define "node-bin.authenticatesClients" -}}
+{{- $hasMutualTls := and (eq (include "node-bin.scheme" .Values.tls.client) "https") .Values.tls.client.requireClientCertificate -}}
+{{- if or $hasMutualTls .Values.rootPassword.existingSecret }}true{{ end -}}
+{{- end -}}

@@ -13,6 +13,10 @@
   {{- end -}}
 {{- end -}}
 
+{{- if and .Values.networkPolicy.enabled (not .Values.networkPolicy.clientsFrom) (ne .Values.service.type "ClusterIP") (not (include "node-bin.authenticatesClients" .)) -}}
+  {{- fail (printf "service.type=%s would expose a store without authentication; set rootPassword.existingSecret, require client certificates with tls.client, or list the clients in networkPolicy.clientsFrom" .Values.service.type) -}}
+{{- end -}}
+
 {{- if and .Values.backup.url (not .Values.backup.recipients) -}}
   {{- fail "backup.url requires backup.recipients: list age public keys, or `none` for an unencrypted backup" -}}
 {{- end -}}

@@ -15,9 +15,13 @@ spec:
         - podSelector:
             {{- toYaml $pods | nindent 12 }}
     - ports: [{protocol: TCP, port: 2379}]
-      {{- with .Values.networkPolicy.clientsFrom }}
+      {{- if .Values.networkPolicy.clientsFrom }}
       from:
-        {{- toYaml . | nindent 8 }}
+        {{- toYaml .Values.networkPolicy.clientsFrom | nindent 8 }}
+      {{- else if not (include "node-bin.authenticatesClients" .) }}
+      # Any client has full access, so only the pods in this namespace are admitted.
+      from:
+        - podSelector: {}
       {{- end }}
     - ports: [{protocol: TCP, port: 2381}]
       {{- with .Values.networkPolicy.metricsFrom }}

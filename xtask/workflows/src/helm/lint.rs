@@ -40,7 +40,12 @@ const VALID_VALUES: [(&str, &str); 6] = [
     ),
 ];
 /// Invalid values, and what the error must mention.
-const INVALID_VALUES: [(&str, &str); 17] = [
+const INVALID_VALUES: [(&str, &str); 19] = [
+    ("service: {type: NodePort}", "networkPolicy.clientsFrom"),
+    (
+        "service: {type: LoadBalancer}",
+        "rootPassword.existingSecret",
+    ),
     ("replicas: -1", "replicas"),
     ("clusterId: production", "clusterId"),
     ("autoCompaction: {retention: 1d}", "retention"),
@@ -76,7 +81,11 @@ const INVALID_VALUES: [(&str, &str); 17] = [
 ];
 /// Values, and text that they must render, with each run of white space reduced to one space.
 #[rustfmt::skip]
-const EXPECTED_RENDERINGS: [(&str, &str); 14] = [
+const EXPECTED_RENDERINGS: [(&str, &str); 18] = [
+    ("{}", "admitted. from: - podSelector: {} - ports:"),
+    ("{service: {type: NodePort}, rootPassword: {existingSecret: a}}", "port: 2379}] - ports:"),
+    ("{service: {type: NodePort}, tls: {client: {existingSecret: a}}}", "port: 2379}] - ports:"),
+    ("{service: {type: NodePort}, networkPolicy: {clientsFrom: [{ipBlock: {cidr: 10.0.0.0/8}}]}}", "port: 2379}] from: - ipBlock:"),
     ("replicas: 0", "replicas: 0"),
     ("autoCompaction: {retention: 2000000, mode: revision}", "mode=revision - --auto-compaction-retention=2000000 "),
     ("extraArgs: [--auto-compaction-retention=2h]", ":2380 - --auto-compaction-retention=2h env:"),
