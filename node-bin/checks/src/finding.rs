@@ -202,7 +202,7 @@ impl<'a> Collector<'a> {
                      tell whether this is still happening.",
                     time(above)
                 ))
-                .add_step("Check again under write load, with a longer sample: `doctor --sample=1m`.");
+                .add_step("Check again under write load, with a longer sample: `etcdctl doctor --sample=1m`.");
         }
     }
 

@@ -162,7 +162,7 @@ fn check_election(
     } else if can_elect(|link| link != Some(false)) {
         let reason = format!(
             "etcd reports a dead link as active for minutes, and the link heartbeats do not confirm the link between \
-             {}. Try `doctor --sample=20s --restart`, and test each member's peer URL from the other's machine.",
+             {}. Try `etcdctl doctor --sample=20s --restart`, and test each member's peer URL from the other's machine.",
             pair_names(None)
         );
         (Answer::Unknown, reason)

@@ -12,6 +12,8 @@ import { clock } from "./units.js";
 const PAUSE_MS = 5000;
 /** Request timeout. The member itself waits up to 4 s for the other members. */
 const TIMEOUT_MS = 15000;
+/** Age at which the data is stale. A healthy member responds well before that. */
+const STALE_MS = 12000;
 
 const dialog = /** @type {HTMLDialogElement} */ (byId("dialog"));
 const namesDialog = /** @type {HTMLDialogElement} */ (byId("names-dialog"));
@@ -26,32 +28,48 @@ let opened = "";
 let isPaused = false;
 let isAsking = false;
 let timer = 0;
+let receivedAt = 0;
+let staleTimer = 0;
+/** Why the last request failed, if it did. */
+let failure = "";
 
 /** Renders the backtick-quoted parts of a text as code. @param {string} text */
 const withCode = (text) => text.split("`").map((part, at) => (at % 2 ? html("code", {}, part) : part));
 
-/** @param {keyof typeof MARKS} level @param {string} says @param {Element[]} more */
-const card = (level, says, ...more) =>
-  html("div", { class: `finding ${level}` },
+const isStale = () => isPaused || failure !== "" || Date.now() - receivedAt >= STALE_MS;
+
+/** Stale data cannot show that it is safe to stop a member now. @param {Data} data @returns {Data} */
+const withoutAdvice = (data) => ({
+  ...data,
+  members: data.members.map((member) => ({ ...member, restart: { answer: "unknown", why: "The data on this page is not current." } })),
+});
+
+/** @param {string} key @param {keyof typeof MARKS} level @param {string} says @param {Element[]} more */
+const card = (key, level, says, ...more) =>
+  html("div", { class: `finding ${level}`, "data-key": key },
     html("span", { class: "sign", "aria-hidden": "true" }, MARKS[level]),
     html("div", {}, html("h3", {}, html("span", { class: "level" }, `${level} `), says), ...more));
 
-/** @param {Finding} finding */
-const findingCard = (finding) =>
-  card(finding.level, finding.says, html("p", {}, finding.because),
+/** @param {Finding} finding @param {number} at @param {Finding[]} all */
+function findingCard(finding, at, all) {
+  const repeats = all.slice(0, at).filter(({ id, member }) => id === finding.id && member === finding.member).length;
+  return card(`${finding.id} ${repeats} ${finding.member}`, finding.level, finding.says, html("p", {}, finding.because),
     html("details", {}, html("summary", {}, "What to do"),
       html("ol", {}, ...finding.do.map((step) => html("li", {}, ...withCode(step))))));
+}
 
 /** @param {Data} data */
 function findings({ report, members }) {
   const open = report.not_possible;
   const counts = `${report.fine} of ${report.checks} checks passed${open.length ? `, ${open.length} incomplete` : ""}`;
-  const checks = html("details", { class: "checks" }, html("summary", {}, counts),
+  const checks = html("details", { class: "checks", "data-key": "checks" }, html("summary", {}, counts),
     html("ul", {}, ...open.map(({ id, why }) => html("li", {}, html("code", {}, id), ` ${why}`)),
       html("li", {}, ...withCode("`etcdctl doctor` also checks certificates, unauthenticated access and split clusters."))));
   if (report.findings.length) return [...report.findings.map(findingCard), checks];
+  if (isStale()) return [card("verdict", "hint", "The cluster's current state is unknown")];
   const isComplete = members.every(({ numbers }) => numbers?.age === null);
-  return [isComplete ? card("fine", "No problems found", checks) : card("hint", "Some members are not reporting metrics", checks)];
+  if (!isComplete) return [card("verdict", "hint", "Some members are not reporting metrics", checks)];
+  return [card("verdict", "fine", "No problems found", checks)];
 }
 
 /** @param {Data} data */
@@ -80,10 +98,18 @@ function showDetails(data) {
   update(byId("details"), body);
 }
 
-/** @param {Data} sent */
-function show(sent) {
-  received = sent;
-  const data = withNames(sent);
+function notice() {
+  const since = received ? ` The data on this page is from ${clock(received.at)}.` : "";
+  if (isPaused) return `Updates are paused.${since}`;
+  if (failure) return `Cannot load data from this member (${failure}).${since} Try another member's console.`;
+  return received && isStale() ? `Waiting for this member to respond.${since}` : "";
+}
+
+function show() {
+  const text = notice();
+  update(byId("trouble"), text ? [new Text(text)] : []);
+  if (!received) return;
+  const data = withNames(isStale() ? withoutAdvice(received) : received);
   const all = data.report.findings;
   // Announce each finding to screen readers once, without its changing measurements.
   const isNew = (/** @type {Finding} */ { id, member }) =>
@@ -106,19 +132,24 @@ async function refresh() {
   clearTimeout(timer);
   if (isPaused || isAsking || document.hidden) return;
   isAsking = true;
-  let trouble = "";
   try {
     const response = await fetch("console/data", { signal: AbortSignal.timeout(TIMEOUT_MS) });
     if (!response.ok) throw new Error(`status ${response.status}`);
     const data = await response.json();
-    if (!isPaused) show(data);
+    failure = "";
+    if (!isPaused) {
+      received = data;
+      receivedAt = Date.now();
+      clearTimeout(staleTimer);
+      // Timers can fire slightly early.
+      staleTimer = window.setTimeout(show, STALE_MS + 100);
+    }
   } catch (error) {
-    const since = shown ? ` The data below is from ${clock(shown.at)}.` : "";
-    trouble = `Cannot load data from this member (${error instanceof Error ? error.message : error}).${since} Try another member's console.`;
+    failure = error instanceof Error ? error.message : String(error);
   }
-  update(byId("trouble"), trouble ? [new Text(trouble)] : []);
   isAsking = false;
   timer = window.setTimeout(refresh, PAUSE_MS);
+  show();
 }
 
 document.addEventListener("click", ({ target }) => {
@@ -144,12 +175,16 @@ byId("names-close").addEventListener("click", () => namesDialog.close());
 byId("list").addEventListener("input", ({ target }) => {
   const count = learnNames(/** @type {HTMLTextAreaElement} */ (target).value);
   byId("learnt").textContent = `Names found: ${count}.`;
-  if (received) show(received);
+  show();
 });
 byId("pause").addEventListener("click", () => {
   isPaused = !isPaused;
   byId("pause").textContent = isPaused ? "Resume" : "Pause";
+  show();
   refresh();
 });
-document.addEventListener("visibilitychange", refresh);
+document.addEventListener("visibilitychange", () => {
+  show();
+  refresh();
+});
 refresh();

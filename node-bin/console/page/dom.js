@@ -39,12 +39,25 @@ export const label = (position, name) => html("span", { class: "label" }, key(po
 /** @param {number} position */
 export const line = (position) => `line m${position % 7}`;
 
+/** @param {Node} node */
+const keyOf = (node) => (node instanceof Element ? node.getAttribute("data-key") : null);
+
 /**
  * Updates `parent` to have these children. Existing nodes are reused, which preserves focus, selection and open details.
+ * A child with a `data-key` attribute reuses only the node with the same key, wherever that is.
  * @param {Element} parent @param {Node[]} children
  */
 export function update(parent, children) {
+  const keys = new Set(children.map(keyOf));
+  // Remove these first, because moving the remaining nodes into their place would take away the focus.
+  for (const node of [...parent.childNodes]) if (keyOf(node) && !keys.has(keyOf(node))) node.remove();
   children.forEach((wanted, at) => {
+    const next = parent.childNodes[at];
+    if (next && keyOf(next) !== keyOf(wanted)) {
+      const moved = keyOf(wanted) && [...parent.childNodes].slice(at).find((node) => keyOf(node) === keyOf(wanted));
+      next.before(moved || wanted);
+      if (!moved) return;
+    }
     const present = parent.childNodes[at];
     if (!present) parent.append(wanted);
     else if (present.nodeName !== wanted.nodeName) present.replaceWith(wanted);

@@ -55,7 +55,7 @@ function memberRow(data, member, position) {
   const page = url && numbers?.kind === "ours" ? html("a", { href: `${url}/console` }, name) : name;
   const server = numbers?.version && `${numbers.kind === "go" ? "etcd " : ""}${numbers.version}`;
   const isOld = typeof numbers?.age === "number";
-  return html("tr", { class: isOld ? "old" : "" },
+  return html("tr", { class: isOld ? "old" : "", "data-key": member.id },
     html("th", { scope: "row" }, label(position, page)),
     html("td", { "data-label": "State", class: "left" },
       html("span", { class: role === "leader" ? "tag leader" : "tag" }, role),

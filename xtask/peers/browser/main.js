@@ -14,6 +14,7 @@ const LOOKS = [
   { name: "dark", scheme: "dark", width: 1280 },
   { name: "laptop", scheme: "light", width: 1024 },
   { name: "tablet", scheme: "dark", width: 800 },
+  { name: "large-phone", scheme: "dark", width: 390 },
   { name: "phone", scheme: "light", width: 320 },
 ];
 
@@ -95,6 +96,7 @@ async function checkLayout(look) {
       ...all("main section").filter((section) => top(section) < top(all("#summary")[0])),
       ...all(".scroll").filter((box) => innerWidth > 500 && box.scrollWidth > box.clientWidth),
       ...all("th bdi").filter((name) => name.getBoundingClientRect().height > 110),
+      ...all(".matrix:not(:has(.brief)) bdi").filter((name) => name.getBoundingClientRect().height > 30),
       ...all("main:has(.cell.warning, .cell.problem) .finding.fine"),
     ].map((element) => element.outerHTML.slice(0, 200));
   });
@@ -123,11 +125,51 @@ async function usePointer() {
   await page.waitForSelector("#tip[hidden]");
 }
 
+/** Makes the page's requests return this data. With `null`, they hang. @param {unknown} data */
+function respondWith(data) {
+  return page.evaluate((json) => {
+    globalThis.fetch = (_, options) =>
+      json === "null"
+        ? new Promise((_, fail) => options?.signal?.addEventListener("abort", () => fail(new Error("timeout"))))
+        : Promise.resolve(new Response(json));
+  }, JSON.stringify(data));
+}
+
+/** The notice stays in view, and the page gives no verdict. @param {string} notice */
+async function expectStale(notice) {
+  await until("#trouble", notice);
+  await page.evaluate(() => scrollTo(0, document.body.scrollHeight));
+  assert.ok(await (await page.$("#trouble"))?.isIntersectingViewport({ threshold: 0.9 }), "the notice is out of view");
+  assert.equal(await page.$(".finding.fine"), null);
+  const answers = await page.$$eval("[data-opens^=restart]", (all) => all.map((one) => one.firstChild?.textContent));
+  assert.deepEqual(new Set(answers), new Set(["unknown"]));
+}
+
+/** An open finding keeps its state and the focus when the one above it clears. @param {{ report: object }} data */
+async function clearFinding(data) {
+  const findings = ["first", "second", "third"].map((id) => ({ id, level: "hint", says: id, because: "", do: [id] }));
+  await respondWith({ ...data, report: { ...data.report, findings } });
+  await until("#findings", "third");
+  await page.focus(".finding:nth-child(2) summary");
+  await page.keyboard.press("Enter");
+  await respondWith({ ...data, report: { ...data.report, findings: findings.slice(1) } });
+  await until(".finding:first-child", "second");
+  assert.deepEqual(await page.$$eval(".finding details[open] li", (all) => all.map((one) => one.textContent)), ["second"]);
+  assert.ok(await page.$(".finding:first-child summary:focus"));
+}
+
 async function check() {
   await until(".plot:has([data-plot=memory]) .axis.y", "MB");
   // Otherwise the page would change between two steps.
+  const data = await page.evaluate(async () => (await fetch("console/data")).json());
+  await respondWith(data);
   await page.$eval("#pause", (button) => /** @type {HTMLElement} */ (button).click());
+  await expectStale("paused");
   await page.evaluate(axe.source);
+  await page.evaluate(() => scrollTo(0, 0));
+  await audit("paused");
+  await page.$eval("#pause", (button) => /** @type {HTMLElement} */ (button).click());
+  await page.waitForSelector("#trouble:empty");
   await useKeyboard();
   await usePointer();
   for (const { name, scheme, width } of LOOKS) {
@@ -140,13 +182,17 @@ async function check() {
   }
   assert.equal(await page.$("img"), null);
   assert.deepEqual(complaints, []);
+  await clearFinding(data);
 
-  // The page says that it has lost its member. Then it recovers, and keeps the focus.
-  await page.setOfflineMode(true);
-  await page.click("#pause");
-  await until("#trouble", "Cannot load data");
+  // The member hangs, and the request fails. Then the page recovers, and keeps the focus.
+  await respondWith({ ...data, report: { ...data.report, findings: [] } });
+  await page.waitForFunction(() => !document.querySelector("#findings")?.textContent?.includes("third"));
+  await respondWith(null);
+  await expectStale("Waiting for this member");
+  await expectStale("Cannot load data");
+  await page.screenshot({ path: `${file}-stale.png` });
   await page.focus(".plot button");
-  await page.setOfflineMode(false);
+  await respondWith(data);
   await page.waitForSelector("#trouble:empty", { timeout: DEADLINE_MS });
   assert.ok(await page.$(".plot button:focus"));
 }

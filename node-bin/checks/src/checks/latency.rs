@@ -143,7 +143,7 @@ pub(super) fn slow_backend_disk(cluster: &Cluster, collector: &mut Collector) {
                 .explain(explanation)
                 .add_evidence(metric, value, limit)
                 .add_step(BUSY_DISK_ADVICE)
-                .add_step("Run `etcdctl top` to see who is writing, or `doctor --writers` to see which keys.");
+                .add_step("Run `etcdctl top` to see who is writing, or `etcdctl doctor --writers` to see which keys.");
         }
         Some(())
     });
@@ -265,7 +265,7 @@ pub(super) fn apply_lag(cluster: &Cluster, collector: &mut Collector) {
                 ),
                 false if window.now.kind.is_none() => (
                     "Its metrics are needed to tell whether the network or the disk is the cause.",
-                    "Pass its metrics URL with `doctor --metrics-urls`, or check its log.",
+                    "Pass its metrics URL with `etcdctl doctor --metrics-urls`, or check its log.",
                 ),
                 false if has_synced => (
                     "It is still writing to its WAL.",

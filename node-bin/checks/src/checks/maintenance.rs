@@ -197,7 +197,7 @@ pub(super) fn backup(cluster: &Cluster, collector: &mut Collector) {
             .add_finding(Warning, format!("no backup has been taken for {}", time(min_uptime)))
             .explain("No member has sent a snapshot to a client since it started. Disk-level backups cannot be detected.")
             .add_evidence("grpc_server_handled_total", min_uptime, limits::BACKUP)
-            .add_step("Run `etcdctl snapshot save FILE` daily, and verify the file with `doctor --backup FILE`.");
+            .add_step("Run `etcdctl snapshot save FILE` daily, and verify the file with `etcdctl doctor --backup FILE`.");
     }
 }
 

@@ -34,7 +34,7 @@ pub(super) fn reachability(cluster: &Cluster, collector: &mut Collector) {
                     .add_member_finding(Warning, member, "cannot be reached from here")
                     .explain(format!("The request failed: {reason}. The other members' metrics are needed to tell \
                      whether it is running."))
-                    .add_step("Pass their metrics URLs with `doctor --metrics-urls`, or check the process on the member's \
+                    .add_step("Pass their metrics URLs with `etcdctl doctor --metrics-urls`, or check the process on the member's \
                      machine.");
             }
         }
@@ -153,12 +153,12 @@ pub(super) fn unhealthy(cluster: &Cluster, collector: &mut Collector) {
                 "Check its log. There may not be enough disk space for a snapshot it has received.",
             ),
             Some("ended") => ("has stopped participating in Raft", "Read the last lines of its log for the reason."),
-            Some("diverged") => ("has data that differs from the other members", "Compare the members' data with `doctor --hash`."),
+            Some("diverged") => ("has data that differs from the other members", "Compare the members' data with `etcdctl doctor --hash`."),
             // A newer release may report faults that this one does not know.
             Some(unknown) => {
                 collector
                     .add_member_finding(Problem, member, &format!("reports the fault `{unknown}`"))
-                    .explain("This version of `doctor` does not recognize that fault.")
+                    .explain("This version of `etcdctl doctor` does not recognize that fault.")
                     .add_evidence("raft_node_trouble", 1.0, 0.0)
                     .add_step("Check the member's `/readyz` endpoint and its log for the reason.");
                 return Some(());

@@ -88,7 +88,7 @@ pub(super) fn quorum(cluster: &Cluster, collector: &mut Collector) {
             return;
         } else if quorum_may_be_elsewhere {
             finding.add_step(format!(
-                "First run `doctor` on the machines of {missing}. They may still be running on the other side of a \
+                "First run `etcdctl doctor` on the machines of {missing}. They may still be running on the other side of a \
                  network partition. If so, only fix the network, because a recovery here would cause a split brain."
             ));
         }

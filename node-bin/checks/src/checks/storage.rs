@@ -93,7 +93,7 @@ pub(super) fn corruption(cluster: &Cluster, collector: &mut Collector) {
             finding.explain("The cluster rejects requests while this alarm is active. The alarm may name the wrong \
              member, because an etcd leader blames the members that differ from itself.");
             if !all_agree {
-                finding.add_step("Replace only a member that `doctor --hash` names, and clear the alarm afterwards.");
+                finding.add_step("Replace only a member that `etcdctl doctor --hash` names, and clear the alarm afterwards.");
             }
             finding.add_step(DISARM_STEP);
         },
@@ -123,7 +123,7 @@ fn compare_hashes(cluster: &Cluster, collector: &mut Collector) {
         // This also happens in an idle cluster that was compacted at its current revision. As in etcd, a member that
         // ran that compaction returns the hash that it computed then, while a member that joined later does not.
         return collector.mark_incomplete(
-            "the members' hashes start at different compactions; write any key, and run `doctor --hash` again",
+            "the members' hashes start at different compactions; write any key, and run `etcdctl doctor --hash` again",
         );
     }
     let count_matching = |hash: &Hash| hashes.iter().filter(|(_, other)| other == hash).count();
