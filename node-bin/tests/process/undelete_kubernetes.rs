@@ -378,8 +378,8 @@ fn a_restore_that_finds_nothing_missing_points_to_the_backup() {
     kubernetes.put(&[NAMESPACE], ACTIVE);
     kubernetes.compact();
     kubernetes.member.etcdctl(&format!("snapshot save {file}"));
-    let warning = kubernetes.undelete(&format!("--from {file} --yes"));
+    let error = kubernetes.expect_error(&format!("--from {file} --yes"), "nothing was restored");
     for part in ["recreated", "backup log", "backup export"] {
-        assert!(warning.contains(part), "{warning}");
+        assert!(error.contains(part), "{error}");
     }
 }

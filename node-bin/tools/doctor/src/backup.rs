@@ -28,7 +28,11 @@ use super::{
     observe::{Observer, reason},
 };
 
-pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Diagnosis, ToolError> {
+pub(super) async fn check(
+    file: &Path,
+    connection: &Connection,
+    trusts_advertised: bool,
+) -> Result<Diagnosis, ToolError> {
     let client = connection.client(SHORT_TIMEOUT, Input::Unused)?;
     let temp_dir_error = |error: &dyn ToString| {
         let error = error.to_string();
@@ -72,7 +76,7 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Diagno
             Some(false),
             "The snapshot is newer than the cluster. Either it is from another cluster, or this cluster has since been restored.".into(),
         ),
-        Ok(_) => match Observer::find_members(connection, Vec::new()).await {
+        Ok(_) => match Observer::find_members(connection, Vec::new(), trusts_advertised).await {
             Err(error) => not_compared(error.to_string()),
             Ok(observer) => match compare(&hash, &observer.hashes(revision).await) {
                 Err(explanation) => not_compared(explanation),

@@ -73,6 +73,9 @@ struct Options {
     /// Comma-separated list of the members' metrics URLs, if the client URLs do not serve metrics
     #[arg(long, value_name = "URLS", conflicts_with_all = ["backup", "writers"])]
     metrics_urls: Vec<String>,
+    /// Send credentials to all advertised client URLs, even to those without TLS
+    #[arg(long)]
+    cluster: bool,
     /// Run only these checks
     #[arg(long, value_name = "ID", value_parser = CheckIds)]
     only: Vec<Ids>,
@@ -191,7 +194,7 @@ impl Doctor {
     async fn diagnose(&self) -> Result<Diagnosis, ToolError> {
         let Options { sample, hash, .. } = self.options;
         if let Some(file) = &self.options.backup {
-            return backup::check(file, &self.connection).await;
+            return backup::check(file, &self.connection, self.options.cluster).await;
         }
         if self.options.writers {
             return writers::list(&self.connection).await;
@@ -204,7 +207,8 @@ impl Doctor {
                     node_client::endpoint::parse(url, false).map_err(Error::from)
                 })
                 .collect::<Result<Vec<PeerUrl>, _>>()?;
-        let observer = Observer::find_members(&self.connection, metrics_urls).await?;
+        let observer =
+            Observer::find_members(&self.connection, metrics_urls, self.options.cluster).await?;
         let Some(name_or_id) = &self.options.restart else {
             let (cluster, context) = observer.sample_cluster(sample, hash).await;
             return Ok(self.findings(&cluster, &context, &observer.unused_url_reasons));
@@ -271,15 +275,19 @@ impl Doctor {
         let contains_id =
             |ids: &[Ids], id: &str| ids.iter().flatten().any(|listed_id| listed_id == id);
         let report = run_checks_with_context(cluster, context, |id| {
-            (only.is_empty() || contains_id(only, id)) && !contains_id(skip, id)
+            // This check compares the hashes.
+            (self.options.hash && id == "corrupt")
+                || ((only.is_empty() || contains_id(only, id)) && !contains_id(skip, id))
         });
+        let is_hash_missing = self.options.hash && !report::has_compared_hashes(cluster);
+        let is_conclusive = report.is_conclusive() && !is_hash_missing;
         let (verdict, status) = match (report.level(), fail_on) {
             (Some(Level::Problem), FailOn::Never) => ("problem", 0),
             (Some(Level::Problem), _) => ("problem", PROBLEMS),
             (Some(Level::Warning), FailOn::Warning) => ("warning", WARNINGS),
-            (Some(Level::Warning), _) if !report.is_conclusive() => ("warning", UNKNOWN),
+            (Some(Level::Warning), _) if !is_conclusive => ("warning", UNKNOWN),
             (Some(Level::Warning), _) => ("warning", 0),
-            (Some(Level::Hint) | None, _) if !report.is_conclusive() => ("unknown", UNKNOWN),
+            (Some(Level::Hint) | None, _) if !is_conclusive => ("unknown", UNKNOWN),
             (Some(Level::Hint) | None, _) => ("fine", 0),
         };
         let members = cluster.members.iter().map(|member| {
@@ -295,7 +303,10 @@ impl Doctor {
             "findings": report.findings,
             "not_possible": report.not_possible,
         });
-        let text = report::render(cluster, &report, unused, &text::time(sample.as_secs_f64()));
+        let mut text = report::render(cluster, &report, unused, &text::time(sample.as_secs_f64()));
+        if is_hash_missing {
+            text += "The data was not compared in full: that needs comparable hashes from all members, and at least two.\n";
+        }
         Diagnosis { text, json, status }
     }
 }

@@ -309,7 +309,7 @@ impl Observer<'_> {
         let message = match is_rejected {
             true if route.is_trusted => reason(error),
             true => format!(
-                "the password is not sent to {} unless it is listed in `--endpoints`",
+                "the password is not sent to {} unless it is listed in `--endpoints`, or `--cluster` is set",
                 route.url
             ),
             false if scrape.reading.has_leader == Some(false) => {

@@ -105,6 +105,17 @@ pub(super) fn render(
     text
 }
 
+/// Whether there are several members, and all of them have returned hashes that can be compared.
+pub(super) fn has_compared_hashes(cluster: &Cluster) -> bool {
+    let start = |member: &Member| Some(member.hash.as_ref()?.as_ref().ok()?.compact_revision);
+    match &cluster.members[..] {
+        [first, others @ ..] if !others.is_empty() && start(first).is_some() => {
+            others.iter().all(|other| start(other) == start(first))
+        }
+        _ => false,
+    }
+}
+
 /// Confirms that the hashes match, if `--hash` was given and they do. A mismatch is reported as a finding.
 fn matching_hashes(cluster: &Cluster) -> Option<String> {
     let members = &cluster.members;

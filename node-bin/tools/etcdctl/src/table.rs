@@ -429,6 +429,7 @@ pub(crate) const COMMANDS: &[Entry] = &[
         text(Text::Last, "1m", "Period to report on, up to 15m"),
         number(Number::Limit, "20", "Number of rows to show; anything with at least 2% of the load is always named"),
         switch(Switch::Once, "Print one report instead of refreshing it in a terminal"),
+        switch(Switch::Cluster, "Send credentials to all advertised client URLs, even to those without TLS"),
     ]),
     entry("help", ("[COMMAND]", 0..=2), ALL_FORMATS, Local(help), "Prints help for a command", &[]),
     entry("options", IGNORED_ARGS, ALL_FORMATS, Local(shared_options), "Prints the global options", &[]),

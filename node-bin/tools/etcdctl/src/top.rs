@@ -56,7 +56,8 @@ pub(super) fn top(mut prepared: PreparedCommand) -> Outcome {
     };
     runtime()?.block_on(async {
         prepared.discover().await?;
-        let roster = Roster::find(&prepared.connection).await?;
+        let roster =
+            Roster::find(&prepared.connection, prepared.args.is_set(Switch::Cluster)).await?;
         let mut report = collect(&roster, request, timeout, format).await;
         if report.loads.is_empty() {
             let omitted = report.omissions.join("\n  ");
@@ -180,7 +181,7 @@ async fn request_load(
                 "requires a user with the root role".into()
             }
             Err(error) if is_denied(&error) => {
-                "advertises no URL that is safe for your credentials; add it to --endpoints".into()
+                "advertises no URL that is safe for your credentials; add it to --endpoints, or use --cluster".into()
             }
             Err(Error::Timeout(None)) if uses_password && *has_credentials => {
                 "timed out; password authentication needs a leader".into()

@@ -91,7 +91,9 @@ impl Restore<'_> {
                 ..failure
             });
         }
-        self.check_verdicts(&findings.verdicts).and(print_result)
+        self.check_verdicts(&findings.verdicts)
+            .await
+            .and(print_result)
     }
 
     async fn plan_and_write(&self, findings: &mut Findings) -> Outcome {
@@ -178,14 +180,13 @@ impl Restore<'_> {
     }
 
     /// Fails if the user must do something about a key.
-    fn check_verdicts(&self, verdicts: &[Verdict]) -> Outcome {
+    async fn check_verdicts(&self, verdicts: &[Verdict]) -> Outcome {
         if self.namespace.is_some() && verdicts.contains(&Verdict::Changed) {
             note(
                 "Warning: some objects keep their newer values. If such an object was created again, it has a new \
                  UID, and Kubernetes deletes the restored dependents of the old one. --overwrite restores the old one",
             );
         }
-        // This is not an error, because repeating a finished restore has the same result.
         let is_settled = |verdict: &Verdict| {
             matches!(
                 verdict,
@@ -195,11 +196,7 @@ impl Restore<'_> {
         if let Some(namespace) = self.namespace
             && verdicts.iter().all(is_settled)
         {
-            note(&revision::nothing_restored_warning(
-                self.cx,
-                namespace,
-                self.source.revision(),
-            ));
+            revision::report_nothing_restored(self.cx, namespace, &self.source).await?;
         }
         let message = if verdicts.contains(&Verdict::TooLarge) {
             "some keys are too large to restore; raise --max-request-bytes on the members, and repeat this command \

@@ -1,7 +1,7 @@
 //! Discovers the members of a cluster and the client URLs at which they can be reached.
 //!
 //! Invariant: passwords and tokens are sent only to the endpoints that the user specified, and to advertised member
-//! URLs that are at least as secure as those endpoints.
+//! URLs on which nobody else can read them. `--cluster` specifies all advertised URLs.
 
 use std::{net::IpAddr, slice};
 
@@ -46,12 +46,14 @@ pub(super) fn is_local(url: &PeerUrl) -> bool {
         || address.is_ok_and(|address| address.is_loopback() || address.is_unspecified())
 }
 
-/// Whether credentials intended for these endpoints may be sent to a URL that a member advertises.
+/// Whether credentials intended for these endpoints may be sent to a URL that a member advertises. An `http` URL must be
+/// listed, because the endpoints may lead through a tunnel that it bypasses.
 fn is_trusted(url: &PeerUrl, endpoints: &[PeerUrl]) -> bool {
     let is_as_secure = |endpoint: &PeerUrl| {
         (url.is_https() || !endpoint.is_https()) && (is_local(endpoint) || !is_local(url))
     };
-    endpoints.contains(url) || endpoints.iter().all(is_as_secure)
+    let is_private = url.is_https() || url.socket().is_some();
+    endpoints.contains(url) || (is_private && endpoints.iter().all(is_as_secure))
 }
 
 impl<'a> Observer<'a> {
@@ -60,13 +62,17 @@ impl<'a> Observer<'a> {
     pub(crate) async fn find_members(
         connection: &'a Connection,
         metrics_urls: Vec<PeerUrl>,
+        trusts_advertised: bool,
     ) -> Result<Observer<'a>, ToolError> {
-        let mut observer = Observer::list(connection).await?;
+        let mut observer = Observer::list(connection, trusts_advertised).await?;
         observer.match_metrics(metrics_urls).await;
         Ok(observer)
     }
 
-    async fn list(connection: &'a Connection) -> Result<Observer<'a>, ToolError> {
+    async fn list(
+        connection: &'a Connection,
+        trusts_advertised: bool,
+    ) -> Result<Observer<'a>, ToolError> {
         let client = connection.client(RESPONSE_TIMEOUT, Input::Unused)?;
         let mut specified = Vec::new();
         for (endpoint, client) in per_endpoint_clients(&client, connection.endpoints())? {
@@ -120,7 +126,7 @@ impl<'a> Observer<'a> {
         let endpoints: Vec<_> = specified.iter().map(|route| route.url.clone()).collect();
         let route = |advertised: &String| {
             let url = connection.url(advertised).ok()?;
-            let is_trusted = is_trusted(&url, &endpoints);
+            let is_trusted = trusts_advertised || is_trusted(&url, &endpoints);
             let client = if is_trusted {
                 &client
             } else {
@@ -277,20 +283,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_is_sent_only_to_urls_as_secure_as_the_endpoints() {
+    fn a_password_is_sent_only_to_listed_or_private_urls() {
         for (endpoints, advertised, expected) in [
             ("https://a:1", "https://b:1", true),
             ("https://a:1", "http://a:2", false),
             ("https://a:1,http://c:1", "http://b:1", false),
             ("https://a:1,http://c:1", "http://c:1", true),
-            ("http://a:1", "http://b:1", true),
+            ("http://a:1", "http://b:1", false),
+            ("http://a:1", "https://b:1", true),
+            ("http://127.0.0.1:1", "http://b:1", false),
+            ("http://127.0.0.1:1", "unix://socket:1", true),
             ("http://a:1", "http://localhost:1", false),
             ("http://a:1", "http://LocalHost.:1", false),
             ("http://a:1", "http://0.0.0.0:1", false),
             ("http://a:1", "http://[::ffff:127.0.0.1]:1", false),
             ("http://a:1", "unix://socket:1", false),
             ("https://a:1", "https://[::1]:1", false),
-            ("http://127.0.0.1:1", "http://localhost:2", true),
+            ("http://127.0.0.1:1", "http://localhost:2", false),
             ("https://127.0.0.1:1", "https://b:1", true),
         ] {
             let url = |text| PeerUrl::parse(text).unwrap();

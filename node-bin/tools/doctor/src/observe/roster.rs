@@ -27,9 +27,12 @@ pub struct RosterMember {
 }
 
 impl Roster {
-    /// Requests the member list from the endpoints.
-    pub async fn find(connection: &Connection) -> Result<Roster, ToolError> {
-        let observer = Observer::find_members(connection, Vec::new()).await?;
+    /// Requests the member list from the endpoints. With `trusts_advertised`, credentials are sent to all advertised URLs.
+    pub async fn find(
+        connection: &Connection,
+        trusts_advertised: bool,
+    ) -> Result<Roster, ToolError> {
+        let observer = Observer::find_members(connection, Vec::new(), trusts_advertised).await?;
         let members = observer.targets.into_iter().map(|target| {
             let routes = target.specified.into_iter().chain(target.advertised);
             RosterMember {

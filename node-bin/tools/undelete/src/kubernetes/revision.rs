@@ -165,18 +165,28 @@ pub(crate) async fn check(
     Err(Failure::new(1, text))
 }
 
-/// Returns the warning for a restore that has found nothing to write at this revision.
-pub(crate) fn nothing_restored_warning(
+/// Reports a restore that has found nothing to write. That is normal if a finished restore is repeated, but an error if
+/// the file holds the namespace that exists now rather than a deleted one.
+pub(crate) async fn report_nothing_restored(
     cx: &Context,
     namespace: &Namespace,
-    revision: i64,
-) -> String {
-    format!(
-        "Warning: nothing was restored. Every object that namespace {} had at revision {revision} exists now. If \
-         objects are still missing, the namespace was probably deleted and recreated before that revision. {}",
+    source: &Source,
+) -> Outcome {
+    let revision = source.revision();
+    let text = format!(
+        "nothing was restored. Every object that namespace {} had at revision {revision} exists now. If objects are \
+         still missing, the namespace was probably deleted and recreated before that revision. {}",
         namespace.name,
         export_advice(cx, namespace, ExportTarget::BeforeRemoval)
-    )
+    );
+    if matches!(source, Source::File(..))
+        && let Some(current) = record_at(&cx.client, &namespace.key, 0).await?
+        && current.create_revision <= revision
+    {
+        return Err(Failure::new(1, text));
+    }
+    note(&format!("Warning: {text}"));
+    Ok(())
 }
 
 fn undelete_command(cx: &Context, file: &str) -> String {
