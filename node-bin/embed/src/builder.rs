@@ -122,10 +122,7 @@ impl MemberBuilder {
         let listens_for_peers = !config.listen_peer_urls.is_empty() || network.accepted.is_some();
         let result = start::launch(config, Metrics::new()?, network, options).await;
         let running = result.map_err(LaunchError::into_public)?;
-        Ok(Member {
-            running,
-            listens_for_peers,
-        })
+        Ok(Member::new(running, listens_for_peers))
     }
 
     fn into_flags(self) -> Vec<String> {

@@ -70,6 +70,25 @@ async fn a_member_advertises_and_returns_its_assigned_ports() {
 }
 
 #[tokio::test]
+async fn a_dropped_member_stops_and_releases_its_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = start_and_wait(builder(dir.path())).await;
+    connect(&member).put("key", "value").await.unwrap();
+    drop(member);
+    let restart = async {
+        loop {
+            match builder(dir.path()).start().await {
+                Ok(member) => return member,
+                Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
+            }
+        }
+    };
+    let member = timeout(TIMEOUT, restart).await.unwrap();
+    assert!(connect(&member).get("key").await.unwrap().is_some());
+    member.stop().await.unwrap();
+}
+
+#[tokio::test]
 async fn a_restarted_member_publishes_its_new_client_port() {
     let dir = tempfile::tempdir().unwrap();
     let first = start_and_wait(builder(dir.path())).await;
