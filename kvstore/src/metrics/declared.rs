@@ -39,7 +39,7 @@ transport_core::declare_metrics! {
         "If it stops increasing, history accumulates until the database reaches its quota.";
     CURRENT_REVISION = Gauge Count "etcd_debugging_mvcc_current_revision" [],
         "Current revision of the store.",
-        "A rapid increase indicates a write-heavy client; `doctor --writers` shows which keys are being written.";
+        "A rapid increase indicates a write-heavy client; `etcdctl doctor --writers` shows the written keys.";
     COMPACTION_KEYS = Counter Count "etcd_debugging_mvcc_db_compaction_keys_total" [],
         "Number of key revisions deleted by compaction.",
         "If it stops increasing while keys are changing, history is accumulating.";

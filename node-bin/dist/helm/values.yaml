@@ -109,7 +109,8 @@ networkPolicy:
   # Who may reach the client port, in the syntax of an ingress rule's `from`. An empty list allows the release's
   # namespace, or everyone if clients must authenticate.
   clientsFrom: []
-  # Who may reach the metrics port, which also serves the web console. An empty list allows everyone.
+  # Who may reach the metrics port, which also serves the web console. An empty list allows everyone, even in a
+  # namespace that denies ingress by default.
   metricsFrom: []
   # Additional ingress rules, for example for a service mesh.
   extraIngress: []

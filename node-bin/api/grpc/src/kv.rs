@@ -157,7 +157,12 @@ impl<B: ServerBackend> Rpc<'_, B> {
         }
         let operation = Operation::Txn(&request);
         self.check_prefix_quotas(operation).await?;
-        let user = self.authorize(operation).await?;
+        let mut ops = request.success.iter().chain(&request.failure);
+        let user = if ops.any(|op| matches!(op.request, Some(Op::RequestRange(_)))) {
+            self.authorize_read_write(operation).await?
+        } else {
+            self.authorize(operation).await?
+        };
         let guards = Guards::add_to(&mut request);
         let mut response = self.try_propose_as(user, Request::Txn(request)).await?;
         guards.remove_from(&mut response);

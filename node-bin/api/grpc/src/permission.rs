@@ -59,4 +59,23 @@ impl<B: ServerBackend> Rpc<'_, B> {
         reader.permit(&user, &operation)?;
         Ok(user)
     }
+
+    /// Like [`authorize`](Self::authorize), for a transaction that both reads and writes.
+    ///
+    /// When they apply it, etcd versions disagree on checking its reads. The identity therefore names an auth revision
+    /// that was checked here, so that any later auth change fails the write on every member.
+    pub(super) async fn authorize_read_write(&self, operation: Operation<'_>) -> Result<Identity> {
+        let local_revision = || self.backend.reader().auth().revision();
+        let checked_revision = local_revision();
+        let user = self.authorize(operation).await?;
+        if user.auth_revision <= checked_revision {
+            return Ok(user);
+        }
+        Box::pin(self.backend.try_wait_linearizable()).await?;
+        let checked_revision = local_revision();
+        let mut user = Box::pin(self.authorize(operation)).await?;
+        // Other signers use a revision that the cluster never reaches.
+        user.auth_revision = user.auth_revision.min(checked_revision);
+        Ok(user)
+    }
 }

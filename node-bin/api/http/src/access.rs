@@ -17,7 +17,7 @@ use axum::{
     response::Response,
 };
 use go_fmt::quoted;
-use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use http::{HeaderValue, Method, StatusCode, header};
 use node_go::http::{error, foreign_origin, redirect_to_clean_path};
 use node_grpc::client_context::ClientInfo;
 
@@ -143,7 +143,7 @@ pub(super) async fn enforce_access(
     if let Some(rejection) = access.host_rejection(&request) {
         return rejection;
     }
-    let origin = allowed_origin(&access.origins, request.headers());
+    let origin = allowed_origin(&access.origins, &request);
     let mut response = if request.method() == Method::OPTIONS {
         Response::new(Body::empty())
     } else if let Some(redirect) = redirect_to_clean_path(request.uri()) {
@@ -164,11 +164,21 @@ pub(super) async fn enforce_access(
 }
 
 /// The value of `Access-Control-Allow-Origin`.
-fn allowed_origin(origins: &BTreeSet<String>, headers: &HeaderMap) -> Option<HeaderValue> {
+fn allowed_origin(origins: &BTreeSet<String>, request: &Request) -> Option<HeaderValue> {
+    // A browser can make a gRPC call over TLS if the preflight request for its path succeeds.
+    let package = request.uri().path().split('.').next();
+    if origins.is_empty()
+        && matches!(
+            package,
+            Some("/etcdserverpb" | "/v3lockpb" | "/v3electionpb")
+        )
+    {
+        return None;
+    }
     if allows(origins, "*") {
         return Some(HeaderValue::from_static("*"));
     }
-    let origin = headers.get(header::ORIGIN)?;
+    let origin = request.headers().get(header::ORIGIN)?;
     origins
         .contains(origin.to_str().ok()?)
         .then(|| origin.clone())

@@ -1,6 +1,6 @@
 //! Tests of login and of the lifetime of tokens.
 
-use std::sync::atomic::Ordering::SeqCst;
+use std::{sync::atomic::Ordering::SeqCst, time::SystemTime};
 
 use futures_util::FutureExt;
 use kvstore::{
@@ -11,6 +11,8 @@ use kvstore::{
     },
 };
 use node_api::grpc::error::ServerError;
+use node_auth::{Tokens, jwt::Claims};
+use node_member_core::backend::ServerBackend;
 use prost::Message;
 use testkit::request;
 
@@ -101,11 +103,7 @@ async fn a_token_with_a_future_index_is_rejected_immediately() {
 
 #[tokio::test]
 async fn signed_tokens_are_valid_until_the_auth_revision_changes() {
-    let key = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../member/auth/tests/fixtures/jwt/ec256.pem"
-    );
-    let server = Server::with_users(&format!("jwt,sign-method=ES256,priv-key={key}")).await;
+    let server = server_with_signed_tokens().await;
     let user_credentials = server.log_in("u", "u").await;
     let root = server.log_in("root", "root").await;
     let user_credentials = user_credentials.unwrap();
@@ -142,13 +140,53 @@ async fn signed_tokens_are_valid_until_the_auth_revision_changes() {
     server.stop().await;
 }
 
-#[tokio::test]
-async fn a_new_password_revokes_only_the_signed_tokens_of_its_user() {
+async fn server_with_signed_tokens() -> Server {
     let key = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../member/auth/tests/fixtures/jwt/ec256.pem"
     );
-    let server = Server::with_users(&format!("jwt,sign-method=ES256,priv-key={key}")).await;
+    Server::with_users(&format!("jwt,sign-method=ES256,priv-key={key}")).await
+}
+
+#[tokio::test]
+async fn a_txn_that_reads_and_writes_is_proposed_at_an_auth_revision_that_was_checked() {
+    let server = server_with_signed_tokens().await;
+    let Tokens::Jwt(signer) = &*server.member.authentication.tokens else {
+        unreachable!()
+    };
+    let current = server.member.reader().auth().revision();
+    for (revision, linearizable_reads) in [(current, 0), (current + 100, 1)] {
+        let claims = Claims {
+            username: "u".into(),
+            revision,
+            password_digest: None,
+        };
+        let client = Credentials {
+            token: signer.sign(&claims, SystemTime::now()),
+            common_name: None,
+        };
+        let txn = request::txn([
+            request_op::Request::RequestRange(request::get_at("r", 1)),
+            request_op::Request::RequestPut(request::put("w", "")),
+        ]);
+        let reads_before = server.member.reads.load(SeqCst);
+        server
+            .call_as(&client, "etcdserverpb.KV/Txn", txn)
+            .await
+            .unwrap();
+        let entry = InternalRaftRequest::decode(server.member.last_entry()).unwrap();
+        assert_eq!(entry.header.unwrap().auth_revision, current);
+        assert_eq!(
+            server.member.reads.load(SeqCst) - reads_before,
+            linearizable_reads
+        );
+    }
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_new_password_revokes_only_the_signed_tokens_of_its_user() {
+    let server = server_with_signed_tokens().await;
     let root = server.log_in("root", "root").await.unwrap();
     let change_password = |name: &'static str| {
         let request = AuthUserChangePasswordRequest {

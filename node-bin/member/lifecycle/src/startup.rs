@@ -296,8 +296,8 @@ impl Startup<'_> {
                 dir.run_blocking(move |dir| dir.check_free_space(bytes))
                     .await?;
                 let reason = format!(
-                    "waiting for the leader of cluster {} to add this member; if that takes long, `doctor` and the \
-                     leader's log say why",
+                    "waiting for the leader of cluster {} to add this member; if that takes long, `etcdctl doctor` \
+                     and the leader's log say why",
                     ClusterId(request.cluster)
                 );
                 self.wait("waiting", State::Joining(request), reason).await;

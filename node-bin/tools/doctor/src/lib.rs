@@ -282,6 +282,7 @@ impl Doctor {
         let is_hash_missing = self.options.hash && !report::has_compared_hashes(cluster);
         let is_conclusive = report.is_conclusive() && !is_hash_missing;
         let (verdict, status) = match (report.level(), fail_on) {
+            (Some(Level::Problem), FailOn::Never) if is_hash_missing => ("problem", UNKNOWN),
             (Some(Level::Problem), FailOn::Never) => ("problem", 0),
             (Some(Level::Problem), _) => ("problem", PROBLEMS),
             (Some(Level::Warning), FailOn::Warning) => ("warning", WARNINGS),

@@ -96,18 +96,21 @@ async fn only_the_connections_of_a_removed_ca_are_closed_even_if_the_crl_is_miss
 #[tokio::test]
 async fn an_unusable_ca_file_closes_no_connection() {
     let authority = Authority::new("ca");
-    let files = TlsFiles::new(&authority, LEAF);
-    let crl_file = Some(files.write("crl", authority.revoke(&[]).0));
-    let (own, _) = load(TlsSettings {
-        crl_file,
-        ..files.settings()
-    });
-    let healthy_files = TlsFiles::new(&authority, LEAF);
-    let revoked_files = TlsFiles::new(&authority, Leaf { serial: 8, ..LEAF });
-    let mut healthy = connect_to(&own, &healthy_files, true).await;
-    let mut revoked = connect_to(&own, &revoked_files, true).await;
-    files.write("ca.pem", "");
-    files.write("crl", authority.revoke(&[8]).0);
-    assert_closed(&mut revoked).await;
-    assert_open(&mut healthy).await;
+    let damaged = authority.pem().replacen("MI", "M!", 1) + &Authority::new("other").pem();
+    for ca_file in ["", &damaged] {
+        let files = TlsFiles::new(&authority, LEAF);
+        let crl_file = Some(files.write("crl", authority.revoke(&[]).0));
+        let (own, _) = load(TlsSettings {
+            crl_file,
+            ..files.settings()
+        });
+        let healthy_files = TlsFiles::new(&authority, LEAF);
+        let revoked_files = TlsFiles::new(&authority, Leaf { serial: 8, ..LEAF });
+        let mut healthy = connect_to(&own, &healthy_files, true).await;
+        let mut revoked = connect_to(&own, &revoked_files, true).await;
+        files.write("ca.pem", ca_file);
+        files.write("crl", authority.revoke(&[8]).0);
+        assert_closed(&mut revoked).await;
+        assert_open(&mut healthy).await;
+    }
 }

@@ -33,7 +33,7 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 pub(super) struct FileContents(BTreeMap<PathBuf, Vec<u8>>);
 
 impl FileContents {
-    pub(super) fn read(settings: &TlsSettings) -> Result<FileContents, TlsError> {
+    fn paths(settings: &TlsSettings) -> impl Iterator<Item = &PathBuf> {
         let paths = [
             &settings.cert_file,
             &settings.key_file,
@@ -41,8 +41,16 @@ impl FileContents {
             &settings.client_key_file,
             &settings.trusted_ca_file,
         ];
-        let configured = paths.into_iter().flatten();
-        let files = configured.map(|path| {
+        paths.into_iter().flatten()
+    }
+
+    /// Whether the files can be read again. A pipe would be empty, or block until it has another writer.
+    pub(super) fn can_reread(settings: &TlsSettings) -> bool {
+        FileContents::paths(settings).all(|path| path.is_file())
+    }
+
+    pub(super) fn read(settings: &TlsSettings) -> Result<FileContents, TlsError> {
+        let files = FileContents::paths(settings).map(|path| {
             let (file, _) = read::open(path, FILE_BYTES_MAX)?;
             Ok((path.clone(), read::contents(path, file, FILE_BYTES_MAX)?))
         });
@@ -78,16 +86,19 @@ impl FileContents {
         name.is_empty().ok_or(TlsError::CommonName { name, path })
     }
 
-    /// Fails if a file appears to be only partly written. Loading just its complete PEM blocks could omit a CA that is
-    /// still in use.
+    /// Fails if a file is newly damaged or appears to be only partly written. Loading just its intact PEM blocks could
+    /// omit a CA that is still in use.
     pub(super) fn check_complete(&self, previous: &FileContents) -> Result<(), TlsError> {
-        let is_truncated = |bytes: &Vec<u8>| PemFile::read(bytes).is_truncated;
+        let damage = |bytes: &Vec<u8>| PemFile::read(bytes).corrupt_blocks;
         for (path, bytes) in &self.0 {
-            // Accept a corrupt last block if the version in use has one too. Otherwise such a file would block
-            // certificate rotation forever.
-            if is_truncated(bytes) && !previous.0.get(path).is_some_and(is_truncated) {
+            // Accept as much damage as the version in use has. Otherwise such a file would block certificate rotation
+            // forever.
+            if damage(bytes) > previous.0.get(path).map_or(0, damage) {
                 let path = path.display().to_string();
-                return Err(certificate_error(&path, "the last PEM block is incomplete"));
+                return Err(certificate_error(
+                    &path,
+                    "a PEM block is damaged or incomplete",
+                ));
             }
         }
         Ok(())

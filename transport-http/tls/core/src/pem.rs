@@ -21,8 +21,6 @@ pub(super) struct PemFile<'a> {
     pub(super) blocks: Vec<Block<'a>>,
     /// Number of blocks that were skipped because of invalid base64, or a missing or mismatched END line.
     pub(super) corrupt_blocks: usize,
-    /// Whether the last block is corrupt, as in a file that is still being written.
-    pub(super) is_truncated: bool,
     /// Why a part of the file that looks like a certificate or a key was taken for text between the blocks.
     pub(super) skip_reason: Option<SkipReason>,
 }
@@ -95,12 +93,13 @@ impl<'a> PemFile<'a> {
             ..PemFile::default()
         };
         let mut open_block = None;
+        let mut is_incomplete = false;
         for line in file
             .split(|byte| *byte == b'\n')
             .map(<[u8]>::trim_ascii_end)
         {
             if let Some(boundary) = line.strip_prefix(BEGIN) {
-                pem.corrupt_blocks += usize::from(mem::replace(&mut pem.is_truncated, true));
+                pem.corrupt_blocks += usize::from(mem::replace(&mut is_incomplete, true));
                 open_block = Some(OpenBlock {
                     boundary,
                     is_in_headers: true,
@@ -109,7 +108,7 @@ impl<'a> PemFile<'a> {
             } else if let Some(boundary) = line.strip_prefix(END) {
                 if let Some(block) = open_block.take().and_then(|block| block.close(boundary)) {
                     pem.blocks.push(block);
-                    pem.is_truncated = false;
+                    is_incomplete = false;
                 }
             } else if let Some(block) = &mut open_block {
                 block.push(line);
@@ -117,7 +116,7 @@ impl<'a> PemFile<'a> {
                 pem.skip_reason = pem.skip_reason.or_else(|| SkipReason::from_line(line));
             }
         }
-        pem.corrupt_blocks += usize::from(pem.is_truncated);
+        pem.corrupt_blocks += usize::from(is_incomplete);
         pem
     }
 }
@@ -175,16 +174,12 @@ mod tests {
             "-----BEGIN A-----\nAQID\n",
             "-----BEGIN A-----\nAQID\n-----END A----------BEGIN A-----\nAQID\n-----END A-----\n",
         ] {
-            for (parts, is_truncated) in [([corrupt, GOOD], false), ([GOOD, corrupt], true)] {
+            for parts in [[corrupt, GOOD], [GOOD, corrupt]] {
                 let file = parts.concat();
                 let pem = PemFile::read(file.as_bytes());
                 let contents: Vec<_> = pem.blocks.iter().map(|block| &block.der[..]).collect();
                 assert_eq!(contents, [[1, 2, 3]], "{file}");
-                assert_eq!(
-                    (pem.corrupt_blocks, pem.is_truncated),
-                    (1, is_truncated),
-                    "{file}"
-                );
+                assert_eq!(pem.corrupt_blocks, 1, "{file}");
             }
         }
     }
@@ -219,7 +214,7 @@ mod tests {
             let file = [GOOD.as_bytes(), &suffix].concat();
             let pem = PemFile::read(&file);
             assert_eq!(pem.skip_reason, reason, "{}", suffix.escape_ascii());
-            assert_eq!((pem.blocks.len(), pem.is_truncated), (1, false));
+            assert_eq!((pem.blocks.len(), pem.corrupt_blocks), (1, 0));
         }
     }
 }

@@ -50,6 +50,7 @@ pub struct Tls(Arc<TlsState>);
 struct TlsState {
     settings: TlsSettings,
     reload_interval: Option<Duration>,
+    can_reread: bool,
     mode: Mode,
     crl: Option<Arc<RevocationFile>>,
     loaded: Mutex<LoadedFiles>,
@@ -156,6 +157,7 @@ impl Tls {
         let configs = Arc::new(TlsConfigs::build(&settings, &contents, crl.clone())?);
         contents.warn_about_skipped_blocks();
         Ok(Tls(Arc::new(TlsState {
+            can_reread: FileContents::can_reread(&settings),
             settings,
             reload_interval,
             mode,
@@ -247,7 +249,7 @@ impl Tls {
 impl TlsState {
     /// Whether a check of the files is due. If so, the caller must call [`reload`](Self::reload).
     fn try_start_check(&self) -> bool {
-        let Some(interval) = self.reload_interval else {
+        let Some(interval) = self.reload_interval.filter(|_| self.can_reread) else {
             return false;
         };
         let mut loaded = self.loaded.lock();

@@ -394,3 +394,16 @@ async fn cors_headers_name_the_allowed_origin() {
         (200, "")
     );
 }
+
+#[tokio::test]
+async fn by_default_a_preflight_request_for_a_grpc_method_is_not_allowed() {
+    for (origins, path, allowed) in [
+        (&[][..], "/etcdserverpb.KV/Put", ""),
+        (&[], "/health", "*"),
+        (&["*"], "/etcdserverpb.KV/Put", "*"),
+    ] {
+        let router = router(FakeMember::default(), &["*"], origins);
+        let response = send(router, request("OPTIONS", path, &[])).await;
+        assert_eq!(response.header("access-control-allow-origin"), allowed);
+    }
+}
