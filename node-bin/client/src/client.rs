@@ -269,10 +269,14 @@ impl Client {
         }
     }
 
+    pub(crate) fn has_user(&self) -> bool {
+        self.shared.config.user.is_some()
+    }
+
     /// If the error calls for re-authentication and a user is configured, discards the token and returns true. The next
     /// request then authenticates again.
     pub(crate) async fn discard_stale_token(&self, text: &str) -> bool {
-        let is_stale = self.shared.config.user.is_some()
+        let is_stale = self.has_user()
             && STALE_TOKEN_ERRORS
                 .iter()
                 .any(|stale_error| text.ends_with(stale_error));

@@ -35,6 +35,7 @@ use crate::{
 
 /// A stream that closes sooner than this counts as a failed attempt, so the backoff keeps growing.
 const MIN_STABLE_TIME: Duration = Duration::from_secs(1);
+const PERMISSION_DENIED: &str = "etcdserver: permission denied";
 
 /// A watch on a key or a range of keys. Dropping it cancels the watch.
 ///
@@ -253,6 +254,14 @@ impl Watch {
                 continue;
             };
             let error = match next {
+                // The stream may be older than `auth enable`. A new one is authenticated, and checked again.
+                Ok(response)
+                    if response.cancel_reason.ends_with(PERMISSION_DENIED)
+                        && self.client.has_user() =>
+                {
+                    self.stream = None;
+                    continue;
+                }
                 Ok(response) => {
                     self.record_response(&response);
                     return Poll::Ready(Ok(response));

@@ -1,7 +1,7 @@
 //! The context of an RPC: the client's connection and the request metadata.
 //!
-//! Invariant: nothing here is trusted for authorization. The token and common name are only what the client presents;
-//! `auth` verifies them.
+//! Invariant: the token and common name are only what the client presents. The user is set after `auth` has verified
+//! them.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, header::AUTHORIZATION};
 use node_admission::in_flight::{Account, InFlight};
 use node_member_core::backend::bare_token;
@@ -19,7 +20,6 @@ use tonic::Code;
 use super::error::{Result, ServerError};
 #[doc(hidden)]
 pub use crate::compat::Caller;
-use crate::load::source::User;
 
 // These keys are `HeaderName`s because the map would otherwise parse a string on every lookup.
 
@@ -60,8 +60,8 @@ pub struct ClientContext {
     /// Set if the RPC is being traced.
     span: Option<Arc<CallSpan>>,
     account: Option<Account>,
-    /// Set once a handler has identified the user. It is used only to attribute load.
-    user: OnceLock<User>,
+    /// Set once a handler has identified the user.
+    user: OnceLock<Bytes>,
     /// Whether every write is subject to admission control. If false, a connection may have a few small writes in
     /// flight that are exempt.
     #[doc(hidden)]
@@ -159,16 +159,22 @@ impl ClientContext {
 
     /// Records the result of authentication. The name is empty for an anonymous client.
     #[inline]
-    pub(super) fn set_user(&self, user: &[u8]) {
+    pub(super) fn set_user(&self, user: &Bytes) {
         if !user.is_empty() {
-            self.user.get_or_init(|| User::new(user));
+            self.user.get_or_init(|| user.clone());
         }
+    }
+
+    /// The authenticated user, if there is one so far.
+    #[inline]
+    pub(super) fn user(&self) -> Option<&Bytes> {
+        self.user.get()
     }
 
     /// The authenticated user if there is one so far, or else the name in the client's certificate.
     #[inline]
     pub(super) fn verified_user(&self) -> Option<&[u8]> {
-        let user = self.user.get().map(User::as_bytes);
+        let user = self.user().map(Bytes::as_ref);
         user.or_else(|| Some(self.client.common_name.as_deref()?.as_bytes()))
     }
 
@@ -176,7 +182,7 @@ impl ClientContext {
     /// authenticate once auth is enabled. The name is empty for an anonymous client.
     pub(super) fn permission_holder(&self) -> &[u8] {
         let certified = self.common_name().filter(|_| self.token().is_none());
-        let user = self.user.get().map(User::as_bytes);
+        let user = self.user().map(Bytes::as_ref);
         user.unwrap_or(certified.unwrap_or_default().as_bytes())
     }
 

@@ -69,7 +69,8 @@ impl<B: ServerBackend> Rpc<'_, B> {
             rpc: self,
             leader_key: Some(leader_key),
         };
-        let wait_future = self.wait_for_predecessors(leader_key, service);
+        let rpc = self.established();
+        let wait_future = rpc.wait_for_predecessors(leader_key, service);
         let outcome = self.services.stop.run_until_cancelled(wait_future).await;
         let outcome = outcome.unwrap_or(Err(ServerError::Stopped));
         if matches!(outcome, Ok(_) | Err(ServerError::Stopped)) {
@@ -174,7 +175,7 @@ impl<B: ServerBackend> Drop for WaitGuard<'_, B> {
         let client = self.rpc.client.clone();
         let leader_key = leader_key.clone();
         let cleanup = async move {
-            let rpc = Rpc::new(&services, &client);
+            let rpc = Rpc::new(&services, &client).established();
             let delete_future = rpc.withdraw(leader_key);
             if let Some(Err(error)) = services.stop.run_until_cancelled(delete_future).await {
                 tracing::debug!(%error, "failed to delete the key of a canceled lock or campaign request; the key \

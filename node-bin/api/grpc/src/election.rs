@@ -6,12 +6,15 @@
 //! Invariant: errors have the same messages as in etcd and, as in etcd, the status code `Unknown`.
 
 use bytes::Bytes;
-use kvstore::pb::{
-    etcdserverpb::ResponseHeader,
-    mvccpb::event::EventType,
-    v3electionpb::{
-        CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse,
-        ProclaimRequest, ProclaimResponse, ResignRequest, ResignResponse,
+use kvstore::{
+    ApplyError,
+    pb::{
+        etcdserverpb::ResponseHeader,
+        mvccpb::event::EventType,
+        v3electionpb::{
+            CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse,
+            ProclaimRequest, ProclaimResponse, ResignRequest, ResignResponse,
+        },
     },
 };
 use node_client::concurrency;
@@ -80,32 +83,39 @@ impl<B: ServerBackend> Rpc<'_, B> {
     }
 
     /// Sends the current leader, followed by every change of leader or value. As in etcd, the stream ends without an
-    /// error if the election's keys cannot be read.
+    /// error if the election's keys cannot be read. It fails if the user loses permission later.
     pub async fn observe(
         &self,
         request: LeaderRequest,
         responses: Responses<LeaderResponse>,
     ) -> Result<()> {
         let name = request.name;
-        while let Ok((header, kv)) = self.owner(&name).await {
+        let Ok(mut owner) = self.owner(&name).await else {
+            return Ok(());
+        };
+        loop {
+            let (header, kv) = owner;
             let watch_request = concurrency::observe_request(&name, kv.as_ref(), header);
             let mut changes = self.changes(
                 watch_request.key,
                 watch_request.range_end,
                 watch_request.start_revision - 1,
             );
-            let Some(leader) = kv else {
+            if kv.is_some() {
+                responses.send(&LeaderResponse { header, kv }).await?;
+                follow_leader_key(changes, header, &responses).await?;
+            } else {
                 changes.next().await;
-                continue;
+            }
+            owner = match self.established().owner(&name).await {
+                Ok(owner) => owner,
+                Err(
+                    error
+                    @ ServerError::Apply(ApplyError::PermissionDenied | ApplyError::UserEmpty),
+                ) => return Err(error),
+                Err(_) => return Ok(()),
             };
-            let response = LeaderResponse {
-                header,
-                kv: Some(leader),
-            };
-            responses.send(&response).await?;
-            follow_leader_key(changes, header, &responses).await?;
         }
-        Ok(())
     }
 }
 

@@ -16,6 +16,15 @@ impl<B: ServerBackend> Rpc<'_, B> {
     /// # Errors
     /// Returns `InvalidAuthToken`, or a timeout if this member is too far behind to know the token yet.
     pub async fn identify(&self) -> Result<Identity> {
+        if self.is_established
+            && self.backend.reader().auth_enabled()
+            && let Some(name) = self.client.user()
+        {
+            return Ok(Identity {
+                username: name.clone(),
+                auth_revision: self.backend.reader().auth().revision(),
+            });
+        }
         let user =
             try_identify(self.backend, self.client.token(), self.client.common_name()).await?;
         self.client.set_user(&user.username);

@@ -178,6 +178,8 @@ pub struct Rpc<'a, B> {
     pub(super) services: &'a Arc<Services<B>>,
     pub(super) backend: &'a B,
     pub(super) client: &'a ClientContext,
+    /// See [`established`](Self::established).
+    pub(super) is_established: bool,
 }
 
 impl<'a, B: ServerBackend> Rpc<'a, B> {
@@ -187,6 +189,16 @@ impl<'a, B: ServerBackend> Rpc<'a, B> {
             services,
             backend,
             client,
+            is_established: false,
+        }
+    }
+
+    /// Returns the handle for the later steps of a long RPC whose client has been identified. As for a watcher, those
+    /// steps depend on the user's current permissions, but not on a token that may have become old.
+    pub(super) fn established(&self) -> Rpc<'a, B> {
+        Rpc {
+            is_established: true,
+            ..*self
         }
     }
 

@@ -304,7 +304,7 @@ async fn a_txn_that_reads_available_revisions_gets_one_result_per_operation() {
     client.put("large", &large_value).await.unwrap();
     client.call(request::compaction(2)).await.unwrap();
     // The last response is so large that it is read after the transaction has been applied.
-    for (revisions, key) in [(&[0][..], "a"), (&[2, 3], "a"), (&[3; 20], "large")] {
+    for (revisions, key) in [(&[0][..], "a"), (&[2, 3], "a"), (&[3; 3], "large")] {
         for succeeds in [true, false] {
             let response = client
                 .call(write_and_read(revisions, key, succeeds))

@@ -25,7 +25,7 @@ impl Client {
     }
 
     /// Requests a lock that another lease holds. Returns once the request is waiting.
-    async fn wait_for_lock(
+    pub(crate) async fn wait_for_lock(
         &self,
         name: &'static str,
         lease: i64,

@@ -140,7 +140,7 @@ async fn signed_tokens_are_valid_until_the_auth_revision_changes() {
     server.stop().await;
 }
 
-async fn server_with_signed_tokens() -> Server {
+pub(crate) async fn server_with_signed_tokens() -> Server {
     let key = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../member/auth/tests/fixtures/jwt/ec256.pem"

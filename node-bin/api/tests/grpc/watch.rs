@@ -7,10 +7,10 @@ use kvstore::pb::{
     authpb::{UserAddOptions, permission::Type},
     etcdserverpb::{
         AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
-        AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
-        AuthUserDeleteRequest, AuthUserRevokeRoleRequest, InternalRaftRequest, RequestHeader,
-        WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-        watch_request::RequestUnion,
+        AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserAddResponse,
+        AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserRevokeRoleRequest,
+        InternalRaftRequest, RequestHeader, WatchCancelRequest, WatchCreateRequest,
+        WatchProgressRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
     },
     v3electionpb::{LeaderRequest, LeaderResponse},
 };
@@ -22,8 +22,9 @@ use tonic::{Request, Status, Streaming};
 
 use super::{
     Client, Server,
-    auth::grant_permission,
+    auth::{add_user, grant, grant_permission},
     backend::{CLUSTER, MEMBER, TERM},
+    login::server_with_signed_tokens,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -377,10 +378,54 @@ async fn an_observer_gets_no_leader_after_its_user_has_lost_access() {
     let [delete_user, ..] = revocations();
     apply_as_root(&server, delete_user);
     apply_as_root(&server, internal!(put = request::put("r/1", "secret")));
-    assert_eq!(denied.message().await.unwrap(), None);
+    let error = denied.message().await.unwrap_err();
+    assert_eq!(error.message(), "etcdserver: permission denied");
     assert_eq!(
         root.message().await.unwrap().unwrap().kv.unwrap().value,
         "secret"
+    );
+}
+
+#[tokio::test]
+async fn an_unrelated_auth_change_interrupts_no_observer_and_no_lock_waiter() {
+    // Longer than the names in the load statistics.
+    const NAME: &str = "a-user-whose-name-is-as-long-as-the-common-name-in-a-certificate";
+    let server = server_with_signed_tokens().await;
+    let root = client_of(&server, "root").await;
+    root.call_method::<_, AuthUserAddResponse>("etcdserverpb.Auth/UserAdd", add_user(NAME))
+        .await
+        .unwrap();
+    apply_as_root(
+        &server,
+        internal!(auth_user_grant_role = grant(NAME, "root")),
+    );
+    let client = client_of(&server, NAME).await;
+    client.grant(1, 100).await.unwrap();
+    client.put("l/0", "first").await.unwrap();
+    let request = stream::iter([LeaderRequest { name: "l".into() }]);
+    let leaders = client.open_stream("v3electionpb.Election/Observe", request);
+    let mut leaders: Streaming<LeaderResponse> = leaders.await.unwrap();
+    assert_eq!(
+        leaders.message().await.unwrap().unwrap().kv.unwrap().key,
+        "l/0"
+    );
+    let waiter = client.wait_for_lock("l", 1).await;
+    apply_as_root(
+        &server,
+        internal!(
+            auth_role_add = AuthRoleAddRequest {
+                name: "other".into()
+            }
+        ),
+    );
+    apply_as_root(
+        &server,
+        internal!(delete_range = request::delete("l/0", "")),
+    );
+    assert_eq!(waiter.await.unwrap().unwrap().key, "l/1");
+    assert_eq!(
+        leaders.message().await.unwrap().unwrap().kv.unwrap().key,
+        "l/1"
     );
 }
 
