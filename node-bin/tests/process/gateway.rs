@@ -256,7 +256,7 @@ fn a_web_page_reaches_the_gateway_only_from_a_listed_or_its_own_origin() {
         ("localhost:1", "http://localhost:1"),
     ];
     for (flag, statuses) in [
-        ("--cors=", [403, 403, 403, 403, 200, 200, 200]),
+        ("--host-whitelist=*", [403, 403, 403, 403, 200, 200, 200]),
         ("--cors=*", [200; 7]),
         (
             "--cors=https://other.example:443",

@@ -23,6 +23,10 @@ use node_grpc::client_context::ClientInfo;
 
 use super::gateway::drain;
 
+/// Paths that get no CORS headers unless `--cors` is set. The first reveals the command line. The others are gRPC
+/// services, which a browser can call over TLS if its preflight request succeeds.
+const PRIVATE_PATHS: [&str; 4] = ["/debug/", "/etcdserverpb.", "/v3lockpb.", "/v3electionpb."];
+
 /// The allowed origins and hosts. A list that is empty or contains `*` allows everything, except that the JSON
 /// gateway admits only what is listed.
 #[derive(Clone, Debug)]
@@ -50,30 +54,34 @@ impl Access {
         routes.route_layer(from_fn_with_state(state, enforce_origin))
     }
 
-    /// Returns why a request from a web page is rejected, if it is.
-    fn origin_rejection(
-        &self,
-        request: &Request,
-        has_client_certificates: bool,
-    ) -> Option<&'static str> {
-        let origin = request.headers().get(header::ORIGIN)?;
+    /// Whether a request may use the JSON gateway.
+    fn admits_origin(&self, request: &Request, has_client_certificates: bool) -> bool {
+        let Some(origin) = request.headers().get(header::ORIGIN) else {
+            return true;
+        };
         let is_secure = is_secure(request);
         let uses_certificate = is_secure && has_client_certificates;
         if self.lists_origin(origin) || (self.origins.contains("*") && !uses_certificate) {
-            return None;
-        }
-        if foreign_origin(request).is_some() {
-            return Some(
-                "web pages from this origin may not use the JSON gateway; to allow it, add the origin to --cors",
-            );
+            return true;
         }
         // With DNS rebinding, another site's page has the same origin as the request.
         let host = request_host(request);
         let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
         let is_own = is_secure || is_address || host == "localhost" || self.hosts.contains(&host);
-        (!is_own).then_some(
-            "web pages may not use the JSON gateway under this host name; to allow it, add the name to --host-whitelist",
-        )
+        is_own && foreign_origin(request).is_none()
+    }
+
+    /// The value of `Access-Control-Allow-Origin`.
+    fn allowed_origin(&self, request: &Request) -> Option<HeaderValue> {
+        let path = request.uri().path();
+        if self.origins.is_empty() && PRIVATE_PATHS.iter().any(|prefix| path.starts_with(prefix)) {
+            return None;
+        }
+        if allows(&self.origins, "*") {
+            return Some(HeaderValue::from_static("*"));
+        }
+        let origin = request.headers().get(header::ORIGIN)?;
+        self.lists_origin(origin).then(|| origin.clone())
     }
 
     /// Whether an origin is explicitly listed. Listed origins always include a port, whereas browsers omit the default
@@ -85,8 +93,9 @@ impl Access {
         } else {
             80
         };
-        origin != "*"
-            && (self.origins.contains(origin) || self.origins.contains(&format!("{origin}:{port}")))
+        let forms = [origin, &format!("{origin}:{port}")];
+        let is_match = |listed: &String| forms.iter().any(|form| listed.eq_ignore_ascii_case(form));
+        origin != "*" && self.origins.iter().any(is_match)
     }
 
     fn host_rejection(&self, request: &Request) -> Option<Response> {
@@ -123,10 +132,11 @@ async fn enforce_origin(
     request: Request,
     next: Next,
 ) -> Response {
-    match access.origin_rejection(&request, has_client_certificates) {
-        Some(message) => error(StatusCode::FORBIDDEN, message),
-        None => next.run(request).await,
+    if access.admits_origin(&request, has_client_certificates) {
+        return next.run(request).await;
     }
+    let message = "web pages from this origin may not use the JSON gateway; to allow it, add the origin to --cors";
+    error(StatusCode::FORBIDDEN, message)
 }
 
 fn allows(list: &BTreeSet<String>, name: &str) -> bool {
@@ -143,7 +153,7 @@ pub(super) async fn enforce_access(
     if let Some(rejection) = access.host_rejection(&request) {
         return rejection;
     }
-    let origin = allowed_origin(&access.origins, &request);
+    let origin = access.allowed_origin(&request);
     let mut response = if request.method() == Method::OPTIONS {
         Response::new(Body::empty())
     } else if let Some(redirect) = redirect_to_clean_path(request.uri()) {
@@ -161,27 +171,6 @@ pub(super) async fn enforce_access(
         headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, allowed_headers);
     }
     response
-}
-
-/// The value of `Access-Control-Allow-Origin`.
-fn allowed_origin(origins: &BTreeSet<String>, request: &Request) -> Option<HeaderValue> {
-    // A browser can make a gRPC call over TLS if the preflight request for its path succeeds.
-    let package = request.uri().path().split('.').next();
-    if origins.is_empty()
-        && matches!(
-            package,
-            Some("/etcdserverpb" | "/v3lockpb" | "/v3electionpb")
-        )
-    {
-        return None;
-    }
-    if allows(origins, "*") {
-        return Some(HeaderValue::from_static("*"));
-    }
-    let origin = request.headers().get(header::ORIGIN)?;
-    origins
-        .contains(origin.to_str().ok()?)
-        .then(|| origin.clone())
 }
 
 /// The host name of a request, without its port.

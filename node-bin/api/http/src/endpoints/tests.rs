@@ -396,14 +396,21 @@ async fn cors_headers_name_the_allowed_origin() {
 }
 
 #[tokio::test]
-async fn by_default_a_preflight_request_for_a_grpc_method_is_not_allowed() {
+async fn cors_headers_depend_on_the_path_and_ignore_a_default_port() {
     for (origins, path, allowed) in [
         (&[][..], "/etcdserverpb.KV/Put", ""),
+        (&[], "/debug/vars", ""),
         (&[], "/health", "*"),
+        (&["https://UI.example:443"], "/health", "https://ui.example"),
+        (&["https://ui.example:8443"], "/health", ""),
         (&["*"], "/etcdserverpb.KV/Put", "*"),
     ] {
         let router = router(FakeMember::default(), &["*"], origins);
-        let response = send(router, request("OPTIONS", path, &[])).await;
+        let response = send(
+            router,
+            request("OPTIONS", path, &[("origin", "https://ui.example")]),
+        )
+        .await;
         assert_eq!(response.header("access-control-allow-origin"), allowed);
     }
 }
