@@ -13,7 +13,7 @@
   {{- end -}}
 {{- end -}}
 
-{{- if and .Values.networkPolicy.enabled (not .Values.networkPolicy.clientsFrom) (ne .Values.service.type "ClusterIP") (not (include "node-bin.authenticatesClients" .)) -}}
+{{- if and (not .Values.networkPolicy.clientsFrom) (ne .Values.service.type "ClusterIP") (not (include "node-bin.authenticatesClients" .)) -}}
   {{- fail (printf "service.type=%s would expose a store without authentication; list the clients in networkPolicy.clientsFrom, require client certificates with tls.client, or, only for a new cluster, set rootPassword.existingSecret" .Values.service.type) -}}
 {{- end -}}
 

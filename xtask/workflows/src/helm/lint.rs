@@ -41,7 +41,10 @@ const VALID_VALUES: [(&str, &str); 6] = [
 ];
 /// Invalid values, and what the error must mention.
 const INVALID_VALUES: [(&str, &str); 19] = [
-    ("service: {type: NodePort}", "networkPolicy.clientsFrom"),
+    (
+        "{service: {type: NodePort}, networkPolicy: {enabled: false}}",
+        "networkPolicy.clientsFrom",
+    ),
     (
         "service: {type: LoadBalancer}",
         "rootPassword.existingSecret",
