@@ -13,7 +13,7 @@ use kvstore::{
         etcdserverpb::{AuthenticateRequest, AuthenticateResponse, InternalAuthenticateRequest},
     },
 };
-use node_auth::{Tokens, jwt::Claims, simple::SimpleTokens};
+use node_auth::{Tokens, simple::SimpleTokens};
 use node_member_core::backend::ServerBackend;
 
 use super::{
@@ -49,7 +49,7 @@ pub(crate) async fn log_in(
         if let Tokens::Jwt(_) = &*backend.authentication().tokens
             && let Some(user) = auth.user(&request.name)
         {
-            response.token = sign(backend, Claims::for_user(user, auth.revision())).await?;
+            response.token = sign(backend, user.clone(), auth.revision()).await?;
         }
         return Ok(response);
     }
@@ -99,10 +99,10 @@ async fn propose(backend: &impl ServerBackend, name: Bytes) -> Result<Authentica
 }
 
 /// Signs a token on an offload thread, because signing with a large RSA key takes milliseconds.
-async fn sign(backend: &impl ServerBackend, claims: Claims) -> Result<Bytes> {
+async fn sign(backend: &impl ServerBackend, user: User, revision: u64) -> Result<Bytes> {
     let tokens = backend.authentication().tokens.clone();
     let sign_task = backend.offload().compute(move || match &*tokens {
-        Tokens::Jwt(tokens) => tokens.sign(&claims, SystemTime::now()),
+        Tokens::Jwt(tokens) => tokens.sign_login(&user, revision, SystemTime::now()),
         Tokens::Simple(_) | Tokens::None => None,
     });
     let token = sign_task.await?.map(Bytes::from);

@@ -159,7 +159,6 @@ async fn a_txn_that_reads_and_writes_is_proposed_at_an_auth_revision_that_was_ch
         let claims = Claims {
             username: "u".into(),
             revision,
-            password_digest: None,
         };
         let client = Credentials {
             token: signer.sign(&claims, SystemTime::now()),

@@ -47,31 +47,6 @@ pub struct Claims {
     pub username: String,
     /// The auth revision at login.
     pub revision: u64,
-    /// Identifies the password that was used to log in. Tokens from etcd and other signers do not have this claim.
-    pub password_digest: Option<String>,
-}
-
-impl Claims {
-    /// Returns the claims for a user who has just logged in.
-    pub fn for_user(user: &User, revision: u64) -> Claims {
-        Claims {
-            username: String::from_utf8_lossy(&user.name).into_owned(),
-            revision,
-            password_digest: Some(password_digest(user)),
-        }
-    }
-
-    /// Whether the user has been deleted or has changed their password since the login.
-    pub fn is_revoked(&self, auth: &AuthStore) -> bool {
-        let Some(digest) = &self.password_digest else {
-            return false;
-        };
-        // Compare only after an auth change. This member may be behind the signer, and members that once ran etcd 3.4
-        // have different hashes for the same password.
-        self.revision < auth.revision()
-            && (auth.user(self.username.as_bytes()))
-                .is_none_or(|user| password_digest(user) != *digest)
-    }
 }
 
 /// A digest of the stored hash. It does not help to guess the password, because the hash contains a random salt.
@@ -88,9 +63,31 @@ struct JwtHeader {
 struct StoredClaims {
     exp: Option<f64>,
     nbf: Option<f64>,
+    /// Identifies the password that was used to log in. Tokens from etcd and other signers do not have this claim.
     password_digest: Option<String>,
     revision: f64,
     username: String,
+}
+
+impl StoredClaims {
+    /// Whether the user has been deleted or has changed their password since the login.
+    fn is_revoked(&self, auth: &AuthStore) -> bool {
+        let Some(digest) = &self.password_digest else {
+            return false;
+        };
+        // Compare only after an auth change. This member may be behind the signer, and members that once ran etcd 3.4
+        // have different hashes for the same password.
+        (self.revision as u64) < auth.revision()
+            && (auth.user(self.username.as_bytes()))
+                .is_none_or(|user| password_digest(user) != *digest)
+    }
+
+    fn into_claims(self) -> Claims {
+        Claims {
+            username: self.username,
+            revision: self.revision as u64,
+        }
+    }
 }
 
 impl JwtTokens {
@@ -142,6 +139,25 @@ impl JwtTokens {
 
     /// Signs a token; `None` without a private key.
     pub fn sign(&self, claims: &Claims, now: SystemTime) -> Option<String> {
+        self.encode(claims, None, now)
+    }
+
+    /// Like [`sign`](Self::sign), for a user who has just logged in. A new password revokes this token.
+    pub fn sign_login(&self, user: &User, revision: u64, now: SystemTime) -> Option<String> {
+        let username = String::from_utf8_lossy(&user.name).into_owned();
+        self.encode(
+            &Claims { username, revision },
+            Some(password_digest(user)),
+            now,
+        )
+    }
+
+    fn encode(
+        &self,
+        claims: &Claims,
+        password_digest: Option<String>,
+        now: SystemTime,
+    ) -> Option<String> {
         // The fields are in alphabetical order, as in etcd's tokens.
         let header = json!({"alg": self.method, "typ": "JWT"});
         let mut payload = json!({
@@ -149,8 +165,8 @@ impl JwtTokens {
             "revision": claims.revision,
             "username": claims.username,
         });
-        if let Some(digest) = &claims.password_digest {
-            payload["password_digest"] = digest.as_str().into();
+        if let Some(digest) = password_digest {
+            payload["password_digest"] = digest.into();
         }
         let encode_segment = |json: Value| BASE64.encode(json.to_string());
         let message = format!("{}.{}", encode_segment(header), encode_segment(payload));
@@ -160,6 +176,21 @@ impl JwtTokens {
 
     /// Verifies a token and returns its claims, or `None` if it is invalid or expired.
     pub fn verify(&self, token: &[u8], now: SystemTime) -> Option<Claims> {
+        self.decode(token, now).map(StoredClaims::into_claims)
+    }
+
+    /// Like [`verify`](Self::verify), but also returns `None` if the token has been revoked.
+    pub fn verify_unrevoked(
+        &self,
+        token: &[u8],
+        now: SystemTime,
+        auth: &AuthStore,
+    ) -> Option<Claims> {
+        let claims = self.decode(token, now)?;
+        (!claims.is_revoked(auth)).then(|| claims.into_claims())
+    }
+
+    fn decode(&self, token: &[u8], now: SystemTime) -> Option<StoredClaims> {
         let token = std::str::from_utf8(token).ok()?;
         let (message, signature) = token.rsplit_once('.')?;
         let (header, claims) = message.split_once('.')?;
@@ -172,11 +203,7 @@ impl JwtTokens {
         let now = unix_seconds(now);
         let is_active = claims.nbf.is_none_or(|not_before| not_before <= now);
         let is_expired = claims.exp.is_some_and(|expires_at| expires_at <= now);
-        (is_active && !is_expired).then_some(Claims {
-            username: claims.username,
-            revision: claims.revision as u64,
-            password_digest: claims.password_digest,
-        })
+        (is_active && !is_expired).then_some(claims)
     }
 }
 

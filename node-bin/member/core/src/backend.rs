@@ -290,8 +290,8 @@ pub async fn try_identify(
     let username = match (token, &*backend.authentication().tokens) {
         (Some(token), Tokens::Simple(tokens)) => simple_token_user(backend, tokens, token).await?,
         (Some(token), Tokens::Jwt(tokens)) => {
-            let claims = tokens.verify(token, SystemTime::now());
-            let claims = claims.filter(|claims| !claims.is_revoked(&backend.reader().auth()));
+            let claims =
+                tokens.verify_unrevoked(token, SystemTime::now(), &backend.reader().auth());
             let claims = claims.ok_or(ApplyError::InvalidAuthToken)?;
             return Ok(Identity {
                 username: claims.username.into(),

@@ -27,7 +27,6 @@ fn root_claims() -> Claims {
     Claims {
         username: "root".into(),
         revision: 3,
-        password_digest: None,
     }
 }
 
