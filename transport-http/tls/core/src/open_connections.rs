@@ -7,14 +7,13 @@
 
 use std::{
     io::{self, IoSlice},
-    mem::DropGuard,
+    mem,
     pin::Pin,
     sync::{
         Arc, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     },
     task::{Context, Poll},
-    time::Duration,
 };
 
 use futures_util::task::AtomicWaker;
@@ -22,10 +21,7 @@ use parking_lot::Mutex;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::{certificate::CertificateNames, chain::Purpose, origin::Origin, reload::Tls};
-
-/// How often the files are polled while connections are open.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+use super::{certificate::CertificateNames, chain::Purpose, origin::Origin, verify::Verifier};
 
 /// The connections on which the other side has presented a verified certificate.
 #[derive(Default)]
@@ -49,17 +45,40 @@ pub(super) struct OpenConnection {
     reader: AtomicWaker,
 }
 
-impl Tls {
-    /// Starts to watch a connection whose handshake began in this `generation`. Returns `None` if no change of the
-    /// files could close it.
-    pub(super) fn watch_connection(
-        &self,
+impl OpenConnections {
+    /// Adds a connection. Returns `true` if the caller must start to poll the files.
+    pub(super) fn add(&self, connection: &Arc<OpenConnection>) -> bool {
+        let mut state = self.0.lock();
+        state.connections.push(Arc::downgrade(connection));
+        !mem::replace(&mut state.is_polling, true)
+    }
+
+    /// Notes that the polling task was aborted.
+    pub(super) fn abort_polling(&self) {
+        self.0.lock().is_polling = false;
+    }
+
+    /// Returns the connections that have not been verified in this `generation`, or `None` if no connection is left.
+    /// The caller must then stop polling.
+    pub(super) fn take_outdated(&self, generation: u64) -> Option<Vec<Arc<OpenConnection>>> {
+        let state = &mut *self.0.lock();
+        state.connections.retain(|open| open.strong_count() > 0);
+        state.is_polling = !state.connections.is_empty();
+        let open = state.connections.iter().filter_map(Weak::upgrade);
+        let outdated = open.filter(|open| open.generation.swap(generation, SeqCst) != generation);
+        state.is_polling.then(|| outdated.collect())
+    }
+}
+
+impl OpenConnection {
+    /// Returns `None` if the chain is empty.
+    pub(super) fn new(
         purpose: Purpose,
-        chain: Option<&[CertificateDer<'static>]>,
+        chain: &[CertificateDer<'static>],
         generation: u64,
-    ) -> Option<Arc<OpenConnection>> {
-        let (leaf, intermediates) = chain.filter(|_| self.reloads_trust())?.split_first()?;
-        let connection = Arc::new(OpenConnection {
+    ) -> Option<OpenConnection> {
+        let (leaf, intermediates) = chain.split_first()?;
+        Some(OpenConnection {
             purpose,
             leaf: leaf.clone(),
             intermediates: intermediates.to_vec(),
@@ -67,72 +86,27 @@ impl Tls {
             generation: generation.into(),
             is_closed: false.into(),
             reader: AtomicWaker::new(),
-        });
-        let mut state = self.open_connections().0.lock();
-        state.connections.push(Arc::downgrade(&connection));
-        if !state.is_polling {
-            state.is_polling = true;
-            drop(state);
-            // If this runtime shuts down, a connection on another one starts a new task.
-            let tls = DropGuard::new(self.clone(), |tls| {
-                tls.open_connections().0.lock().is_polling = false;
-            });
-            tokio::spawn(async move {
-                while tls.poll_files().await {}
-                DropGuard::dismiss(tls);
-            });
-        }
-        Some(connection)
+        })
     }
 
-    /// Waits, and then checks the connections against any changed files. Returns `false` if none is left.
-    async fn poll_files(&self) -> bool {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        self.current_configs().await;
-        let generation = self.generation();
-        let outdated: Vec<_> = {
-            let state = &mut *self.open_connections().0.lock();
-            state.connections.retain(|open| open.strong_count() > 0);
-            state.is_polling = !state.connections.is_empty();
-            if !state.is_polling {
-                return false;
-            }
-            let open = state.connections.iter().filter_map(Weak::upgrade);
-            open.filter(|open| open.generation.swap(generation, SeqCst) != generation)
-                .collect()
-        };
-        if !outdated.is_empty() {
-            let tls = self.clone();
-            let verify = move || {
-                outdated
-                    .iter()
-                    .for_each(|open| tls.close_if_distrusted(open))
-            };
-            // Fails only when the runtime shuts down.
-            let _ = tokio::task::spawn_blocking(verify).await;
-        }
-        true
-    }
-
-    fn close_if_distrusted(&self, open: &OpenConnection) {
-        let verifier = &self.loaded_configs().verifier;
+    pub(super) fn close_if_distrusted(&self, verifier: &Verifier) {
         let Some(reason) = verifier.distrust(
-            open.purpose,
-            &open.leaf,
-            &open.intermediates,
-            open.opened_at,
+            self.purpose,
+            &self.leaf,
+            &self.intermediates,
+            self.opened_at,
         ) else {
             return;
         };
-        if !open.is_closed.swap(true, SeqCst) {
-            let names = CertificateNames::read(&open.leaf).unwrap_or_default();
+        if !self.is_closed.swap(true, SeqCst) {
+            let names = CertificateNames::read(&self.leaf).unwrap_or_default();
             tracing::warn!(
                 subject = names.common_name,
                 dns_names = %go_fmt::quoted_list(&names.dns),
                 reason,
                 "closed a connection whose certificate is no longer trusted"
             );
-            open.reader.wake();
+            self.reader.wake();
         }
     }
 }

@@ -2,18 +2,21 @@
 
 use std::{
     fmt,
+    mem::DropGuard,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
+use rustls::pki_types::CertificateDer;
 use transport_core::metrics::SharedRecorder;
 use transport_http_net::{HandshakeFailures, internal::Side};
 
 use super::{
+    chain::Purpose,
     error::TlsError,
     files::{FileContents, TlsConfigs},
-    open_connections::OpenConnections,
+    open_connections::{OpenConnection, OpenConnections},
     origin::SanChecker,
     revocation::RevocationFile,
     settings::TlsSettings,
@@ -225,16 +228,53 @@ impl Tls {
         self.loaded_configs()
     }
 
-    pub(super) fn loaded_configs(&self) -> Arc<TlsConfigs> {
+    fn loaded_configs(&self) -> Arc<TlsConfigs> {
         Arc::clone(&self.0.loaded.lock().configs)
     }
 
-    pub(super) fn open_connections(&self) -> &OpenConnections {
-        &self.0.open_connections
+    /// Starts to watch a connection whose handshake began in this `generation`. Returns `None` if no change of the
+    /// files could close it.
+    pub(super) fn watch_connection(
+        &self,
+        purpose: Purpose,
+        chain: Option<&[CertificateDer<'static>]>,
+        generation: u64,
+    ) -> Option<Arc<OpenConnection>> {
+        let chain = chain.filter(|_| self.reloads_trust())?;
+        let connection = Arc::new(OpenConnection::new(purpose, chain, generation)?);
+        if self.0.open_connections.add(&connection) {
+            // If this runtime shuts down, a connection on another one starts a new task.
+            let tls = DropGuard::new(self.clone(), |tls| tls.0.open_connections.abort_polling());
+            tokio::spawn(async move {
+                while tls.poll_files().await {}
+                DropGuard::dismiss(tls);
+            });
+        }
+        Some(connection)
+    }
+
+    /// Waits, and then checks the open connections against any changed files. Returns `false` if none is left.
+    async fn poll_files(&self) -> bool {
+        tokio::time::sleep(RELOAD_INTERVAL).await;
+        self.current_configs().await;
+        let Some(outdated) = self.0.open_connections.take_outdated(self.generation()) else {
+            return false;
+        };
+        if !outdated.is_empty() {
+            let tls = self.clone();
+            let verify = move || {
+                for open in outdated {
+                    open.close_if_distrusted(&tls.loaded_configs().verifier);
+                }
+            };
+            // Fails only when the runtime shuts down.
+            let _ = tokio::task::spawn_blocking(verify).await;
+        }
+        true
     }
 
     /// Whether a CA file or a revocation list is in use and may be reloaded.
-    pub(super) fn reloads_trust(&self) -> bool {
+    fn reloads_trust(&self) -> bool {
         let has_files = self.settings().trusted_ca_file.is_some() || self.0.crl.is_some();
         has_files && self.0.reload_interval.is_some() && !self.settings().self_signed
     }
