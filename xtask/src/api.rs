@@ -198,6 +198,8 @@ fn generate_rustdoc_json(source: &Path, dir: &Path) -> Result<()> {
         cargo.env("RUSTC_WORKSPACE_WRAPPER", "env");
         // Releases up to `cf685a98` bundle their own `protoc`, and reject a current one.
         cargo.env_remove("PROTOC");
+        // A release cannot be fixed for the lints of a later compiler.
+        cargo.env("CARGO_BUILD_WARNINGS", "allow");
     }
     workspace::run(&mut cargo)?;
 
