@@ -102,15 +102,8 @@ impl<'a> Constraints<'a> {
         {
             return None;
         }
-        let mut permitted = Subtrees::read(permitted)?;
-        permitted
-            .networks
-            .sort_by_key(|network| (network.len(), *network));
-        permitted
-            .networks
-            .dedup_by(|next, previous| covers(previous, next));
         Some(Constraints {
-            permitted,
+            permitted: Subtrees::read(permitted)?,
             excluded: Subtrees::read(excluded)?,
         })
     }
@@ -132,8 +125,8 @@ impl<'a> Constraints<'a> {
         let allows_dns = |name: &&str| allows_host(name, &permitted.dns, &excluded.dns);
         let allows_uri = |host: &&str| allows_host(host, &permitted.uri_hosts, &excluded.uri_hosts);
         let allows_ip = |ip: &IpAddr| {
-            (permitted.networks.is_empty() || is_in_sorted_networks(*ip, &permitted.networks))
-                && !(excluded.networks.iter()).any(|network| is_in_network(*ip, network))
+            let contains = |network: &&[u8]| is_in_network(*ip, network);
+            is_permitted(&permitted.networks, contains) && !excluded.networks.iter().any(contains)
         };
         let allows_mailbox = |mailbox: &Mailbox<'_>| {
             let matches_constraint =
@@ -226,34 +219,9 @@ fn may_be_within(name: &str, domain: &str) -> bool {
     is_within(name, domain) || (name.starts_with('*') && are_siblings)
 }
 
-/// Looks up an address the way Go does. `networks` must be sorted, and no network may contain the next one. Go checks
-/// only one network: the last that starts at or before the address, or the first if there is no such network. It can
-/// therefore miss a match if a network address has bits set outside its mask.
-fn is_in_sorted_networks(ip: IpAddr, networks: &[&[u8]]) -> bool {
-    let ip_octets = octets(ip);
-    let mut family = networks
-        .iter()
-        .filter(|network| network.len() == 2 * ip_octets.len());
-    let preceding = family
-        .clone()
-        .rfind(|network| network[..ip_octets.len()] <= ip_octets[..]);
-    let candidate = preceding.or(family.next());
-    candidate.is_some_and(|network| is_in_network_like_go(ip, network))
-}
-
-/// Whether `network` contains both the first and the last address of `other`.
-fn covers(network: &[u8], other: &[u8]) -> bool {
-    let (base, mask) = other.split_at(other.len() / 2);
-    let last = Vec::from_iter(base.iter().zip(mask).map(|(base, mask)| base | !mask));
-    let contains = |octets| address(octets).is_some_and(|ip| is_in_network_like_go(ip, network));
-    contains(base) && contains(&last)
-}
-
-/// In Go, IPv4-mapped addresses such as `::ffff:10.0.0.1` match only IPv4-mapped networks, and vice versa.
-fn is_in_network_like_go(ip: IpAddr, network: &[u8]) -> bool {
-    let is_mapped = |ip: IpAddr| ip.to_canonical() != ip;
-    let base = address(&network[..network.len() / 2]);
-    base.map(is_mapped) == Some(is_mapped(ip)) && is_in_network(ip, network)
+/// Whether this is an IPv4 address in the form `::ffff:10.0.0.1`, which a certificate must not contain.
+pub(super) fn is_mapped(ip: &IpAddr) -> bool {
+    ip.to_canonical() != *ip
 }
 
 fn is_in_network(ip: IpAddr, network: &[u8]) -> bool {
@@ -270,11 +238,15 @@ fn octets(ip: IpAddr) -> Vec<u8> {
     }
 }
 
-/// Whether the bytes are an address followed by a contiguous netmask.
+/// Whether the bytes are a valid address followed by a contiguous netmask.
 fn is_network(bytes: &[u8]) -> bool {
-    let mask = bytes[bytes.len() / 2..].iter();
-    let bits = mask.flat_map(|byte| (0..8).rev().map(move |shift| byte >> shift & 1));
-    matches!(bytes.len(), 8 | 32) && bits.skip_while(|bit| *bit == 1).all(|bit| bit == 0)
+    let (base, mask) = bytes.split_at(bytes.len() / 2);
+    let bits = mask
+        .iter()
+        .flat_map(|byte| (0..8).rev().map(move |shift| byte >> shift & 1));
+    matches!(bytes.len(), 8 | 32)
+        && address(base).is_some_and(|ip| !is_mapped(&ip))
+        && bits.skip_while(|bit| *bit == 1).all(|bit| bit == 0)
 }
 
 fn ascii(bytes: &[u8]) -> Option<&str> {
@@ -309,17 +281,24 @@ mod tests {
     }
 
     #[test]
-    fn permitted_network_lookup_matches_go() {
+    fn an_address_may_be_in_any_permitted_network() {
         let nested = [("10.1.0.0", "255.255.0.0"), ("10.0.0.0", "255.0.0.0")];
         assert!(permits(&nested, "10.2.0.1") && !permits(&nested, "11.0.0.1"));
-        assert!(!permits(&nested, "::ffff:10.2.0.1"));
         let match_all = ("192.0.2.1", "0.0.0.0");
         assert!(permits(&[match_all], "10.1.0.1"));
-        assert!(!permits(
+        assert!(permits(
             &[match_all, ("10.0.0.1", "255.255.255.255")],
             "10.1.0.1"
         ));
-        let mapped = [("::ffff:10.0.0.1", "ffff::")];
-        assert!(permits(&mapped, "::ffff:10.0.0.2") && !permits(&mapped, "::1"));
+    }
+
+    #[test]
+    fn an_ipv4_mapped_network_is_invalid() {
+        let network = |base: &str| {
+            [base, "ffff::"]
+                .map(|text| octets(text.parse().unwrap()))
+                .concat()
+        };
+        assert!(is_network(&network("::1")) && !is_network(&network("::ffff:10.0.0.1")));
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use rustls::pki_types::{UnixTime, alg_id};
 
 use super::{
-    constraints::{Constraints, SubjectAltNames, URI},
+    constraints::{Constraints, SubjectAltNames, URI, is_mapped},
     elements::{
         BIT_STRING, CONTEXT_CONSTRUCTED, CONTEXT_PRIMITIVE, DerReader, INTEGER, OCTET_STRING,
         SEQUENCE, SET, without_leading_zeros,
@@ -210,7 +210,11 @@ impl<'a> ParsedCertificate<'a> {
         let (name, parsed) = match id {
             SUBJECT_ALT_NAME => {
                 self.identity.names = value.0;
-                return self.names.add(value).ok_or("subject alternative name");
+                let is_known = self.names.add(value).ok_or("subject alternative name")?;
+                if self.names.ips.iter().any(is_mapped) {
+                    return Err("IP address; write an IPv4 address without the prefix ::ffff:");
+                }
+                return Ok(is_known);
             }
             NAME_CONSTRAINTS => {
                 let constraints = Constraints::read(value).ok_or("name constraints")?;

@@ -154,7 +154,7 @@ pub(super) fn parse_mailbox(address: &str) -> Option<Mailbox<'_>> {
         true => (!local.contains(['\0', '\n', '\r']), rest.strip_prefix('@')?),
         false => (local.split('.').all(|word| !word.is_empty()), rest),
     };
-    (is_valid && is_domain(domain)).then_some(Mailbox { local, domain })
+    (is_valid && is_domain(domain) && !domain.contains('@')).then_some(Mailbox { local, domain })
 }
 
 #[cfg(test)]
@@ -215,7 +215,9 @@ mod tests {
         for valid in ["a.b+c@example.org", "\"a b@\"@example.org", "a\\ b@c"] {
             assert!(parse_mailbox(valid).is_some(), "{valid}");
         }
-        for invalid in ["", "a", "@b", "a..b@c", "a b@c", "a@b.", "\"a@b", "\"a\"b"] {
+        for invalid in [
+            "", "a", "@b", "a..b@c", "a b@c", "a@b.", "a@b@c", "\"a@b", "\"a\"b",
+        ] {
             assert!(parse_mailbox(invalid).is_none(), "{invalid}");
         }
     }

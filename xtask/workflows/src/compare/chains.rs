@@ -2,8 +2,7 @@
 //! oracle.
 //!
 //! `peers/chains` generates the chains, and verifies each as `crypto/tls` would. node-bin must not accept any chain
-//! that Go rejects. It may reject a few more: those with malformed elements that Go skips, and addresses in an excluded
-//! network that Go's search misses.
+//! that Go rejects. It may reject a few more: those with malformed elements that Go skips.
 
 use std::collections::BTreeMap;
 
