@@ -163,6 +163,9 @@ impl<B: ServerBackend> Rpc<'_, B> {
         } else {
             self.authorize(operation).await?
         };
+        if reads_history(&request) {
+            request = Box::pin(self.check_history(request)).await?;
+        }
         let guards = Guards::add_to(&mut request);
         let mut response = self.try_propose_as(user, Request::Txn(request)).await?;
         guards.remove_from(&mut response);
@@ -170,6 +173,15 @@ impl<B: ServerBackend> Rpc<'_, B> {
             Response::Deferred(deferred) => Box::pin(self.respond_applied(deferred)).await,
             response => completed!(self.backend, response, Txn).map(unchunked),
         }
+    }
+
+    /// Rejects a write transaction that would fail now. If several of its operations would, this reports the first, as
+    /// etcd does, whereas the guards come last.
+    async fn check_history(&self, request: TxnRequest) -> Result<TxnRequest> {
+        self.backend.try_wait_linearizable().await?;
+        let reader = self.backend.reader().clone();
+        let check_txn = move || reader.check_txn(&request).map(|()| request);
+        Ok(self.backend.offload().disk().try_run(check_txn).await??)
     }
 
     async fn txn_read_only(&self, request: TxnRequest) -> Result<KvResponse<TxnResponse>> {
@@ -223,6 +235,12 @@ impl<B: ServerBackend> Rpc<'_, B> {
         }
         Ok(response)
     }
+}
+
+/// Whether a transaction reads at a past revision.
+fn reads_history(request: &TxnRequest) -> bool {
+    let mut ops = request.success.iter().chain(&request.failure);
+    ops.any(|op| matches!(&op.request, Some(Op::RequestRange(range)) if range.revision != 0))
 }
 
 /// Whether a range is sorted by value, which is slow even for a few large values.

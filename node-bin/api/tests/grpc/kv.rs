@@ -10,7 +10,12 @@ use kvstore::{
     },
     quota::Quota,
 };
-use testkit::request::{self, op};
+use testkit::{
+    internal,
+    request::{self, op},
+    wait,
+};
+use tokio::sync::Semaphore;
 use tonic::Code;
 
 use super::{
@@ -265,6 +270,33 @@ async fn a_txn_that_reads_an_unavailable_revision_writes_nothing() {
             }
         }
         server.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn a_txn_that_is_overtaken_by_a_compaction_writes_nothing() {
+    for version in ["3.5.0", "3.6.0", "3.7.0"] {
+        for succeeds in [true, false] {
+            let (server, client) = Server::with_client().await;
+            let member = &server.member;
+            member.set_cluster_version(version);
+            for value in ["1", "2"] {
+                client.put("a", value).await.unwrap();
+            }
+            member.gate.forget_permits(Semaphore::MAX_PERMITS);
+            let compact = async {
+                wait::until_async("proposed", || async { member.waiting() == 1 }).await;
+                member
+                    .apply(internal!(compaction = request::compaction(3)))
+                    .unwrap();
+                member.gate.add_permits(1);
+            };
+            let (result, ()) =
+                tokio::join!(client.call(write_and_read(&[3, 2], "a", succeeds)), compact);
+            assert_eq!(rejection(result).0, Code::OutOfRange);
+            assert_eq!(client.get("b").await.unwrap().count, 0, "{version}");
+            server.stop().await;
+        }
     }
 }
 

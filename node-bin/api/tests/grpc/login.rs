@@ -165,7 +165,7 @@ async fn a_txn_that_reads_and_writes_is_proposed_at_an_auth_revision_that_was_ch
             common_name: None,
         };
         let txn = request::txn([
-            request_op::Request::RequestRange(request::get_at("r", 1)),
+            request_op::Request::RequestRange(request::get("r")),
             request_op::Request::RequestPut(request::put("w", "")),
         ]);
         let reads_before = server.member.reads.load(SeqCst);
