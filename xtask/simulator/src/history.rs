@@ -167,6 +167,14 @@ pub struct Watch {
     pub responses: Vec<(Duration, WatchResponse)>,
 }
 
+/// Whether a response cancels a watcher because it is anonymous and auth has been enabled.
+pub fn is_denial(response: &WatchResponse) -> bool {
+    response.canceled
+        && response
+            .cancel_reason
+            .ends_with("etcdserver: permission denied")
+}
+
 /// A period during which a client held a lock or was the leader of an election.
 #[derive(Clone, Debug)]
 pub struct LockHold {

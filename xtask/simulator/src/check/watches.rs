@@ -6,7 +6,7 @@ use testkit::keyspace::is_in_range;
 
 use super::{CheckResult, report_violation};
 use crate::{
-    history::{History, Time, Watch, summarize},
+    history::{History, Time, Watch, is_denial, summarize},
     model::Model,
 };
 
@@ -85,6 +85,9 @@ fn check_connection(
             }
         }
         let next = remaining.peek().copied();
+        if is_denial(response) && model.auth.is_enabled {
+            continue;
+        }
         if response.canceled {
             if !(reached_revision + 2..=compact_revision).contains(&response.compact_revision) {
                 return fail(

@@ -9,7 +9,7 @@ use super::Timeline;
 
 #[derive(Default)]
 pub struct Auth {
-    is_enabled: bool,
+    pub is_enabled: bool,
     /// The number of user and role changes so far. The auth revision is one higher.
     change_count: u64,
     has_user: bool,

@@ -3,7 +3,10 @@
 use std::{future::pending, mem, time::Duration};
 
 use futures_util::TryStreamExt;
-use kvstore::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use kvstore::{
+    ApplyError,
+    pb::etcdserverpb::{WatchCreateRequest, WatchResponse},
+};
 use node_bin::grpc::error::{Result, ServerError};
 use prost::Message;
 use rand::RngExt;
@@ -11,7 +14,11 @@ use testkit::request;
 use tokio::time::timeout;
 
 use super::keys::{random_key, read_all};
-use crate::{client::Client, history::Watch, system};
+use crate::{
+    client::Client,
+    history::{Watch, is_denial},
+    system,
+};
 
 /// Time spent on one member while a watcher catches up. It is longer than the progress notification interval.
 const CATCH_UP_WATCH_TIME: Duration = Duration::from_millis(1500);
@@ -78,7 +85,11 @@ impl Watcher {
                 None => response.header.unwrap_or_default().revision + 1,
             };
             self.0.start_revision = self.0.start_revision.max(next_revision);
+            let is_denied = is_denial(&response);
             watch.responses.push((system::now(), response));
+            if is_denied {
+                return Err(ApplyError::UserEmpty.into());
+            }
         }
     }
 }
