@@ -85,7 +85,7 @@ const INVALID_VALUES: [(&str, &str); 19] = [
 /// Values, and text that they must render, with each run of white space reduced to one space.
 #[rustfmt::skip]
 const EXPECTED_RENDERINGS: [(&str, &str); 18] = [
-    ("{}", "admitted. from: - podSelector: {} - ports:"),
+    ("{}", "port: 2379}] from: - podSelector: {} - ports:"),
     ("{service: {type: NodePort}, rootPassword: {existingSecret: a}}", "port: 2379}] - ports:"),
     ("{service: {type: NodePort}, tls: {client: {existingSecret: a}}}", "port: 2379}] - ports:"),
     ("{service: {type: NodePort}, networkPolicy: {clientsFrom: [{ipBlock: {cidr: 10.0.0.0/8}}]}}", "port: 2379}] from: - ipBlock:"),

@@ -435,7 +435,7 @@ fn false_corrupt_alarm(operator: &mut Operator<'_, '_>) -> Result<()> {
     block_on(operator.deployment.client(LEADER)?.call(alarm))?;
     operator
         .wait_for_advice(&["corrupt"], Some(FAULTY_INDEX))?
-        .expect_contains("only a member that `doctor --hash` names")?;
+        .expect_contains("only a member that `etcdctl doctor --hash` names")?;
     operator.poll_doctor("--sample=1s --hash", |report| {
         let findings = report["findings"].as_array()?;
         (findings.len() == 1 && !findings[0].to_string().contains("member remove")).then_some(())

@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use rcgen::CertificateParams;
+use rcgen::{CertificateParams, DnType};
 use testkit::authority::{Authority, LEAF};
 
 use super::invocation::Invocation;
@@ -106,7 +106,11 @@ pub fn install(invocation: &Invocation) -> Result<Identities> {
         if let Some(path) = ca_file {
             write(path, &authority.pem())?;
         }
-        issue_certificate(authority, &names, certificate, key)?;
+        let mut params = certificate_params(&names)?;
+        if let Some(allowed) = settings.get("peer-cert-allowed-cn") {
+            params.distinguished_name.push(DnType::CommonName, allowed);
+        }
+        write_signed(authority, params, certificate, key)?;
     }
     let mut identities = Identities::new();
     for (index, (name, authority)) in authorities.iter().enumerate() {
@@ -129,9 +133,23 @@ pub fn issue_certificate(
     certificate: &str,
     key: &str,
 ) -> Result<()> {
+    write_signed(authority, certificate_params(names)?, certificate, key)
+}
+
+fn certificate_params(names: &[&str]) -> Result<CertificateParams> {
     let local_names = ["localhost", "127.0.0.1", "::1", ADDRESS];
     let names = [names, &local_names, &EXTRA_ADDRESSES].concat();
-    let params = CertificateParams::new(names.into_iter().map(String::from).collect::<Vec<_>>())?;
+    Ok(CertificateParams::new(
+        names.into_iter().map(String::from).collect::<Vec<_>>(),
+    )?)
+}
+
+fn write_signed(
+    authority: &Authority,
+    params: CertificateParams,
+    certificate: &str,
+    key: &str,
+) -> Result<()> {
     let (certificate_pem, key_pem) = authority.sign(params, LEAF.key_algorithm);
     write(certificate, &certificate_pem)?;
     write(key, &key_pem)
