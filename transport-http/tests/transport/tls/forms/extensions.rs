@@ -337,7 +337,7 @@ fn add_malformed_cases(cases: &mut CertificateCases, root: &CertAndKey) {
         ("a name in Latin-1", BOTH, SUBJECT, subject(20, b"\xe4")),
         ("a name in invalid UTF-8", NEITHER, SUBJECT, subject(12, b"\xff")),
         ("a name that is not printable", NEITHER, SUBJECT, subject(19, b"a_b")),
-        ("a name that is no text", NEITHER, SUBJECT, subject(4, b"root")),
+        ("a name that is no text", BOTH, SUBJECT, subject(4, b"root")),
     ];
     for (name, expected, field_index, value) in changes {
         let value = Any::from_der(&value).unwrap();
