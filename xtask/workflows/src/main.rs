@@ -33,6 +33,10 @@ mod tutorial;
 mod watch_stream;
 mod workers;
 
+// These dependencies only select features; see the manifest.
+#[cfg(test)]
+use {proptest as _, turmoil as _};
+
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};

@@ -149,8 +149,10 @@ pub fn compare(node_bin: &Path, etcd: &Path, filter: &str) -> Result<()> {
                 !log.contains(r#""force-new-cluster":true"#),
                 "it forces a new cluster"
             );
+            // Without its CA file, a port that requires certificates would trust the system's CAs.
+            let lacks_ca_file = case.key.1 == "trusted-ca-file" && !case.is_copy;
             ensure!(
-                node_bin_clients.is_some() || etcd_clients.is_none(),
+                node_bin_clients.is_some() || etcd_clients.is_none() || lacks_ca_file,
                 "only Go's starts"
             );
             ensure!(
