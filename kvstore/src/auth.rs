@@ -42,6 +42,8 @@ const REVISION_KEY: &[u8] = b"authRevision";
 #[derive(Clone, Debug, Default)]
 pub struct AuthStore {
     enabled: bool,
+    /// Whether the backend has a row for `enabled`. Like etcd, the store first writes it when auth is enabled.
+    was_ever_enabled: bool,
     revision: u64,
     users: Arc<BTreeMap<Bytes, User>>,
     roles: Arc<BTreeMap<Bytes, Role>>,
@@ -52,8 +54,10 @@ pub struct AuthStore {
 impl AuthStore {
     /// Loads the state from the `auth`, `authUsers` and `authRoles` buckets.
     pub fn load(view: &dyn View) -> Result<AuthStore, BackendError> {
+        let enabled_row = view.get(Bucket::Auth, ENABLED_KEY)?;
         let mut store = AuthStore {
-            enabled: view.get(Bucket::Auth, ENABLED_KEY)?.as_deref() == Some(&[1]),
+            enabled: enabled_row.as_deref() == Some(&[1]),
+            was_ever_enabled: enabled_row.is_some(),
             revision: match view.get(Bucket::Auth, REVISION_KEY)? {
                 Some(row) => u64::from_be_bytes(row.as_slice().try_into().map_err(|_| {
                     BackendError::Damaged(format!("invalid auth revision {row:02x?}"))
@@ -78,6 +82,11 @@ impl AuthStore {
     /// Returns whether auth is enabled.
     pub fn enabled(&self) -> bool {
         self.enabled
+    }
+
+    /// Returns whether auth is enabled, or was enabled and has been disabled since.
+    pub fn was_ever_enabled(&self) -> bool {
+        self.was_ever_enabled
     }
 
     /// Returns the auth revision, which counts the changes to the auth state. Requests that were authenticated at an
@@ -107,6 +116,7 @@ impl AuthStore {
 
     fn set_enabled(&mut self, enabled: bool, batch: &mut Batch) {
         self.enabled = enabled;
+        self.was_ever_enabled = true;
         batch.put(Bucket::Auth, ENABLED_KEY, vec![u8::from(enabled)]);
     }
 

@@ -131,7 +131,7 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
         flag("initial-snapshot-file", Text, "", Used,
             "Snapshot that the first listed member restores when a cluster is first created. Requires --members-file."),
         flag("initial-root-password-file", Text, "", Used,
-            "File containing a password. When a cluster is first created, it gets a root user with this password, and\nauthentication is enabled. Requires --members-file."),
+            "File containing a password. A cluster that is new or has never had authentication gets a root user with this\npassword, and authentication is enabled. Requires --members-file."),
         flag("self-heal", Bool, "false", Used,
             "If this member's data is lost or corrupt, remove the member from the cluster and rejoin as a new one. Requires a\nquorum of the other members."),
         flag("self-heal-cluster-id", Text, "", Used,

@@ -69,8 +69,8 @@ tls:
       commonName: ""
       privateKey: {}
 
-# Creates the user root and enables authentication when the cluster is created or restored. Once the cluster is ready,
-# changing or deleting the Secret has no effect.
+# Creates the user root and enables authentication, also in an existing cluster that has never had it. Once all pods are
+# ready, changing or deleting the Secret has no effect.
 rootPassword:
   existingSecret: ""
   key: password

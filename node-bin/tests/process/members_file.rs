@@ -344,3 +344,28 @@ fn authentication_is_enabled_before_the_first_request_and_only_once() {
     }
     put_key(&machines.start([0, 1])[0], "anonymous");
 }
+
+#[test]
+fn a_root_password_that_is_added_later_enables_authentication_from_a_follower() {
+    let machines = Machines::with_members(&[0, 1, 2]);
+    let [mut n0, n1, _n2] = machines.start([0, 1, 2]);
+    wait_for_members(&n0, "n0 n1 n2");
+    put_key(&n0, "private");
+    // Preparing users, or disabling what is not enabled, is no decision against authentication.
+    n0.etcdctl("--command-timeout 30s user add root:earlier");
+    n0.etcdctl("--command-timeout 30s user add app:app");
+    n0.etcdctl("--command-timeout 30s auth disable");
+    n0.terminate();
+    put_key(&n1, "elected");
+
+    let machines = machines.with_file("--initial-root-password-file", "password");
+    let n0 = machines.spawn(0);
+    wait_for_readyz_failure(&n0, "cannot use --initial-root-password-file");
+    put_key(&n1, "still open");
+    fs::write(machines.path("password"), "secret").unwrap();
+    eventually_slow("rejected", || {
+        n1.call(request::get("private"))
+            .is_err_and(|error| error.message().contains("user name is empty"))
+    });
+    n1.etcdctl("--user root:secret --command-timeout 30s user get app");
+}

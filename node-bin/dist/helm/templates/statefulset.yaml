@@ -173,7 +173,7 @@ spec:
         - name: root-password
           secret:
             secretName: {{ quote . }}
-            # Only a new cluster needs the password, and it waits for the file.
+            # The password is needed only until authentication is enabled, and a member waits for the file.
             optional: true
             items:
               - {key: {{ quote $.Values.rootPassword.key }}, path: password}

@@ -184,8 +184,8 @@ fn warn_about_ignored_flags(mode: &MembersFile, member: &RunningMember, had_auth
     }
     if !member.reader.auth().enabled() {
         tracing::warn!(
-            "authentication is disabled: --initial-root-password-file has no effect, because the cluster is not new; \
-             use `etcdctl auth enable`"
+            "authentication is disabled: --initial-root-password-file has no effect after `auth disable`; use \
+             `etcdctl auth enable`"
         );
     } else if had_auth {
         tracing::warn!(

@@ -1,7 +1,11 @@
-//! `--initial-root-password-file`: enables authentication before a new cluster serves its first client.
+//! `--initial-root-password-file`: enables authentication before this member serves its first client.
 //!
-//! A cluster is new for as long as no member has published its client URLs, and members publish only after this setup.
-//! That makes the setup resumable by any leader, and ensures that it never runs again, even after `auth disable`.
+//! Invariant: a member with this flag starts to serve without authentication only if an administrator has disabled it
+//! in this cluster.
+//!
+//! The setup runs in a cluster that has never had authentication, and in a new one, whose snapshot may have had it. A
+//! cluster is new for as long as no member has published its client URLs, and members publish only after this setup.
+//! Both conditions hold until the last step, so any member can resume the setup, and it never runs again.
 
 use std::path::Path;
 
@@ -42,17 +46,20 @@ pub(super) async fn read_password(path: &Path) -> Result<Bytes, String> {
 /// member is waiting for. The member must have caught up with a leader.
 pub(super) async fn ensure_auth_enabled(member: &RunningMember, path: &Path) -> Result<(), String> {
     let format_error = |error: MemberError| format!("cannot enable authentication yet: {error}");
-    let is_done =
-        || member.reader.members().iter().any(has_started) || member.reader.auth().enabled();
+    let is_new = || !member.reader.members().iter().any(has_started);
+    let is_done = || {
+        let auth = member.reader.auth();
+        auth.enabled() || (auth.was_ever_enabled() && !is_new())
+    };
     if is_done() {
         return Ok(());
     }
     let password = read_password(path).await?;
-    let status = member.node.status();
-    if status.leader != Some(member.id()) {
+    // In an existing cluster, the leader may not have been restarted with the flag yet.
+    if is_new() && !member.is_leader() {
         return Err("waiting for the leader to enable authentication".into());
     }
-    // The read waits until the steps of earlier leaders have been applied.
+    // The read waits until the steps of other members have been applied.
     member
         .try_wait_linearizable()
         .await
@@ -60,14 +67,13 @@ pub(super) async fn ensure_auth_enabled(member: &RunningMember, path: &Path) -> 
     if is_done() {
         return Ok(());
     }
-    (enable_auth(member, &member.reader.auth(), password, status.term).await).map_err(format_error)
+    (enable_auth(member, &member.reader.auth(), password).await).map_err(format_error)
 }
 
 async fn enable_auth(
     member: &RunningMember,
     auth: &AuthStore,
     password: Bytes,
-    term: u64,
 ) -> Result<(), MemberError> {
     if password.trim_ascii().len() < password.len() {
         tracing::warn!(
@@ -75,7 +81,7 @@ async fn enable_auth(
         );
     }
     let mut steps = Vec::new();
-    // A restored `root` may have no password, or one that anybody could set while authentication was disabled.
+    // An existing `root` may have no password, or one that anybody could set while authentication was disabled.
     if auth.user(ROOT).is_some() {
         tracing::warn!(
             "replacing the existing root user with one that has the password in --initial-root-password-file"
@@ -98,10 +104,9 @@ async fn enable_auth(
         role: ROOT,
     }));
     steps.push(Request::AuthEnable(AuthEnableRequest {}));
+    // These steps have no user, so once another member has enabled authentication, they are rejected.
     for step in steps {
-        let id = member.request_ids.next();
-        let entry = step.encode(&Identity::default().header(id));
-        member.submit_in_term(id, entry, term).await?;
+        member.propose_as(Identity::default(), step).await?;
     }
     tracing::info!("created the root user and enabled authentication");
     Ok(())
