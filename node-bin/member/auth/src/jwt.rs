@@ -75,9 +75,9 @@ impl StoredClaims {
         let Some(digest) = &self.password_digest else {
             return false;
         };
-        // Compare only after an auth change. This member may be behind the signer, and members that once ran etcd 3.4
-        // have different hashes for the same password.
-        (self.revision as u64) < auth.revision()
+        // Members that once ran etcd 3.4 have different hashes for the same password, so compare only after an auth
+        // change. A restore may have lowered the revision.
+        self.revision as u64 != auth.revision()
             && (auth.user(self.username.as_bytes()))
                 .is_none_or(|user| password_digest(user) != *digest)
     }

@@ -25,6 +25,7 @@ use kvstore::{
 use node_admission::offload::Offload;
 use node_auth::{
     Authentication, Tokens,
+    jwt::{Claims, JwtTokens},
     simple::{SimpleTokens, index_of},
 };
 use node_config::Url;
@@ -290,9 +291,7 @@ pub async fn try_identify(
     let username = match (token, &*backend.authentication().tokens) {
         (Some(token), Tokens::Simple(tokens)) => simple_token_user(backend, tokens, token).await?,
         (Some(token), Tokens::Jwt(tokens)) => {
-            let claims =
-                tokens.verify_unrevoked(token, SystemTime::now(), &backend.reader().auth());
-            let claims = claims.ok_or(ApplyError::InvalidAuthToken)?;
+            let claims = jwt_claims(backend, tokens, token).await?;
             return Ok(Identity {
                 username: claims.username.into(),
                 auth_revision: claims.revision,
@@ -308,6 +307,23 @@ pub async fn try_identify(
         username,
         auth_revision: backend.reader().auth().revision(),
     })
+}
+
+/// Verifies a JWT. If it names a password that this member does not know, the member may have to catch up first.
+async fn jwt_claims(
+    backend: &impl ServerBackend,
+    tokens: &JwtTokens,
+    token: &[u8],
+) -> Result<Claims, RequestError> {
+    let claims = || tokens.verify_unrevoked(token, SystemTime::now(), &backend.reader().auth());
+    if let Some(claims) = claims() {
+        return Ok(claims);
+    }
+    let is_ahead = |claims: Claims| claims.revision > backend.reader().auth().revision();
+    if (tokens.verify(token, SystemTime::now())).is_some_and(is_ahead) {
+        Box::pin(backend.try_wait_linearizable()).await?;
+    }
+    Ok(claims().ok_or(ApplyError::InvalidAuthToken)?)
 }
 
 /// Looks up the user of a simple token. If another member has just issued it, this member may have to catch up first.
