@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvstore::{
-    EventKind,
+    ApplyError, EventKind,
     pb::{
         etcdserverpb::{LeaseGrantRequest, ResponseHeader, WatchCreateRequest},
         mvccpb::KeyValue,
@@ -85,10 +85,8 @@ impl<B: ServerBackend> Rpc<'_, B> {
         service: &str,
     ) -> Result<Option<ResponseHeader>> {
         loop {
-            let response = self
-                .txn(QueuePosition::request(leader_key))
-                .await?
-                .into_message()?;
+            let read = || self.txn(QueuePosition::request(leader_key));
+            let response = self.step(read).await?.into_message()?;
             let mut changes = match QueuePosition::read(response) {
                 QueuePosition::First(header) => return Ok(header),
                 QueuePosition::Behind(predecessor) => self.changes(
@@ -111,14 +109,26 @@ impl<B: ServerBackend> Rpc<'_, B> {
 
     /// Deletes a contender's key if it still exists.
     pub async fn withdraw(&self, leader_key: LeaderKey) -> Result<Option<ResponseHeader>> {
-        let request = concurrency::resign_request(&leader_key);
-        Ok(self.txn(request).await?.into_message()?.header)
+        let delete = || self.txn(concurrency::resign_request(&leader_key));
+        Ok(self.step(delete).await?.into_message()?.header)
     }
 
     /// Reads the key of the current lock holder or election leader.
     pub async fn owner(&self, name: &[u8]) -> Result<(Option<ResponseHeader>, Option<KeyValue>)> {
-        let response = self.range(concurrency::owner(name)).await?.into_message()?;
+        let read = || self.range(concurrency::owner(name));
+        let response = self.step(read).await?.into_message()?;
         Ok((response.header, response.kvs.into_iter().next()))
+    }
+
+    /// Makes a request. In an established RPC, the client cannot retry one that a change of users or roles has overtaken,
+    /// so it is repeated here, with the new permissions.
+    async fn step<T, F: Future<Output = Result<T>>>(&self, request: impl Fn() -> F) -> Result<T> {
+        loop {
+            match request().await {
+                Err(ServerError::Apply(ApplyError::AuthOldRevision)) if self.is_established => {}
+                result => return result,
+            }
+        }
     }
 
     /// Watches keys for changes after `revision`. The client must already have been identified. The changes end if it
