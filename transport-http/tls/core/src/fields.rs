@@ -330,8 +330,8 @@ fn common_name(name: DerReader<'_>) -> Option<String> {
             let mut attribute = attributes.read(SEQUENCE)?;
             let id = attribute.oid()?;
             let (tag, bytes) = attribute.read_any()?;
-            // Go ignores binary values, such as a unique identifier.
-            if tag == OCTET_STRING || (tag == BIT_STRING && bytes.starts_with(&[0])) {
+            // Go ignores other values, such as a unique identifier or a date of birth.
+            if !syntax::is_string(tag) {
                 return Some(());
             }
             let text = syntax::decode_string(tag, bytes)?;

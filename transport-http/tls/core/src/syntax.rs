@@ -11,6 +11,14 @@ const T61_STRING: u8 = 20;
 const IA5_STRING: u8 = 22;
 const BMP_STRING: u8 = 30;
 
+/// Whether Go treats a value with this tag as a string.
+pub(super) fn is_string(tag: u8) -> bool {
+    matches!(
+        tag,
+        UTF8_STRING | NUMERIC_STRING | PRINTABLE_STRING | T61_STRING | IA5_STRING | BMP_STRING
+    )
+}
+
 /// Decodes a string by its tag. `None` if the type is unknown or does not allow these bytes.
 pub(super) fn decode_string(tag: u8, bytes: &[u8]) -> Option<String> {
     let is_valid = match tag {
