@@ -13,8 +13,8 @@
   {{- end -}}
 {{- end -}}
 
-{{- if and (not .Values.networkPolicy.clientsFrom) (ne .Values.service.type "ClusterIP") (not (include "node-bin.authenticatesClients" .)) -}}
-  {{- fail (printf "service.type=%s would expose a store without authentication; list the clients in networkPolicy.clientsFrom, require client certificates with tls.client, or set rootPassword.existingSecret" .Values.service.type) -}}
+{{- if and (not (and .Values.networkPolicy.enabled .Values.networkPolicy.clientsFrom)) (ne .Values.service.type "ClusterIP") (not (include "node-bin.authenticatesClients" .)) -}}
+  {{- fail (printf "service.type=%s would expose a store without authentication; set networkPolicy.enabled and list the clients in networkPolicy.clientsFrom, require client certificates with tls.client, or set rootPassword.existingSecret" .Values.service.type) -}}
 {{- end -}}
 
 {{- if and .Values.backup.url (not .Values.backup.recipients) -}}

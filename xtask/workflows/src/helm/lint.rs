@@ -40,7 +40,11 @@ const VALID_VALUES: [(&str, &str); 6] = [
     ),
 ];
 /// Invalid values, and what the error must mention.
-const INVALID_VALUES: [(&str, &str); 19] = [
+const INVALID_VALUES: [(&str, &str); 20] = [
+    (
+        "{service: {type: LoadBalancer}, networkPolicy: {enabled: false, clientsFrom: [{ipBlock: {cidr: 10.0.0.0/8}}]}}",
+        "networkPolicy.enabled",
+    ),
     (
         "{service: {type: NodePort}, networkPolicy: {enabled: false}}",
         "networkPolicy.clientsFrom",
