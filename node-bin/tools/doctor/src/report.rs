@@ -105,10 +105,11 @@ pub(super) fn render(
     text
 }
 
-/// Whether there are several members, and all of them have returned hashes that can be compared.
+/// Whether there are several voters, and all of them have returned hashes that can be compared. Learners refuse the request.
 pub(super) fn has_compared_hashes(cluster: &Cluster) -> bool {
     let start = |member: &Member| Some(member.hash.as_ref()?.as_ref().ok()?.compact_revision);
-    match &cluster.members[..] {
+    let voters = cluster.members.iter().filter(|member| !member.is_learner);
+    match &Vec::from_iter(voters)[..] {
         [first, others @ ..] if !others.is_empty() && start(first).is_some() => {
             others.iter().all(|other| start(other) == start(first))
         }
