@@ -106,7 +106,7 @@ async fn enable_auth(
     steps.push(Request::AuthEnable(AuthEnableRequest {}));
     // These steps have no user, so once another member has enabled authentication, they are rejected.
     for step in steps {
-        member.propose_as(Identity::default(), step).await?;
+        member.try_propose_as(Identity::default(), step).await?;
     }
     tracing::info!("created the root user and enabled authentication");
     Ok(())

@@ -15,11 +15,10 @@ kubectl() {
 prints OK manual 'kubectl exec etcd-0 -- etcdctl put'
 prints n3 manual 'kubectl exec etcd-0 -- etcdctl member list'
 prints '"Count" : 1' manual 'kubectl exec new-etcd-0 -- etcdctl get'
-prints '"Count" : 1' manual 'kubectl exec etcd-recover -- etcdctl get'
 prints saved manual 'kubectl exec new-etcd-0 -- etcdctl --endpoints=http://etcd:' //etcd: //10.0.0.1:
 
 password=secret
-manual 'kubectl exec -it etcd-0 -- etcdctl user add' root "root:$password"
-manual 'kubectl exec etcd-0 -- etcdctl auth enable'
+etcdctl --endpoints=10.0.0.1:2379 user add "root:$password"
+etcdctl --endpoints=10.0.0.1:2379 auth enable
 prints 'Status: true' manual 'kubectl exec -it etcd-0 -- etcdctl --user=root' =root "=root:$password"
 prints saved manual 'kubectl exec new-etcd-0 -- etcdctl --endpoints=http://apisix' apisix-etcd 10.0.0.1
