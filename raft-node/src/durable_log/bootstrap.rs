@@ -60,7 +60,7 @@ impl DurableLog {
 
     /// Makes this member the only member of its cluster, after the others are permanently lost. This discards
     /// uncommitted entries, then commits entries that remove all other members. A crash leaves either all of that or the
-    /// old log, provided that the disk has space for a new WAL segment.
+    /// old log. That takes a new WAL segment, so this fails on a full disk.
     ///
     /// Entries that never reached this member are lost, even if they were acknowledged to a client. If this member was
     /// killed, entries committed during its last tick may be lost too. This is because a new commit index is not

@@ -16,7 +16,7 @@ use super::{
     Metadata, Repair, WalError, WalSnapshot,
     frame::RecordType,
     segment::{self, Segment, SegmentReader, Step},
-    sync_mark::SyncMarks,
+    sync_mark::{Mark, SyncMarks},
     torn_tail,
 };
 use crate::disk::{Access, Disk};
@@ -166,7 +166,9 @@ fn scan_segment(
                 Ok(())
             }
             (_, RecordType::Crc) if crc == reader.crc => {
-                synced_offset = record.offset;
+                if record.mark != Some(Mark::Write) {
+                    synced_offset = record.offset;
+                }
                 Ok(())
             }
             (0, RecordType::Crc) => Err("the crc does not match the preceding segment".into()),

@@ -5,7 +5,7 @@
 //!
 //! * One of its 512-byte sectors was never written and still reads as zeros.
 //! * Its end was never written, and only zeros follow.
-//! * The file ends within the frame.
+//! * The file ends within the frame, and etcd may have written it. This crate syncs a file's size before it writes there.
 //!
 //! Any other invalid frame is corruption, as is an apparently torn frame that is followed by a sync mark (see
 //! `torn_tail`). etcd: server/storage/wal/decoder.go, `isTornEntry`; util.go.
@@ -22,7 +22,7 @@ use bytes::{Bytes, BytesMut};
 use super::{
     WalError,
     frame::{self, LENGTH_BYTES, Length, RecordLenError, RecordType},
-    sync_mark::SyncMarks,
+    sync_mark::{Mark, SyncMarks},
 };
 use crate::disk::{Access, Disk, DiskContext, DiskError, DiskFile, read_full};
 
@@ -158,6 +158,8 @@ pub(crate) fn select(names: &[SegmentName], dir: &Path, index: u64) -> Result<us
 pub(crate) struct Record {
     pub(crate) kind: RecordType,
     pub(crate) crc: u32,
+    /// The kind of mark, if this record is one.
+    pub(crate) mark: Option<Mark>,
     pub(crate) data: Bytes,
     pub(crate) offset: u64,
 }
@@ -182,6 +184,8 @@ pub(crate) struct SegmentReader<'a> {
     pub(crate) crc: u32,
     /// The information needed to recognize this segment's sync marks, collected from the records read so far.
     pub(crate) marks: SyncMarks,
+    /// Whether the next record belongs to a write of this crate, which starts with a mark and ends with any hard state.
+    is_in_own_write: bool,
     window: BytesMut,
     offset: u64,
 }
@@ -195,6 +199,7 @@ impl<'a> SegmentReader<'a> {
             is_last,
             crc,
             marks: SyncMarks::default(),
+            is_in_own_write: false,
             window: BytesMut::new(),
             offset: 0,
         })
@@ -229,6 +234,7 @@ impl<'a> SegmentReader<'a> {
             return if self.window.iter().all(|byte| *byte == 0) {
                 Ok(self.end(None))
             } else {
+                self.check_not_cut_off()?;
                 self.torn("the file ends in the middle of a record's length field")
             };
         }
@@ -258,9 +264,15 @@ impl<'a> SegmentReader<'a> {
             return self.handle_invalid_frame(record, padding);
         };
         let crc = parsed.crc;
-        match kind {
-            RecordType::Crc => self.marks.record_tag(self.offset, frame::parse_tag(body)),
-            _ => self.crc = crc,
+        let mut mark = None;
+        if kind == RecordType::Crc {
+            let tag = frame::parse_tag(body);
+            self.marks.record_tag(self.offset, tag);
+            mark = self.marks.classify(self.offset, tag);
+            self.is_in_own_write = mark.is_some();
+        } else {
+            self.crc = crc;
+            self.is_in_own_write &= kind != RecordType::State;
         }
         let frame = self.window.split_to(frame_len).freeze();
         let offset = self.offset;
@@ -269,6 +281,7 @@ impl<'a> SegmentReader<'a> {
         Ok(Step::Record(Record {
             kind,
             crc,
+            mark,
             data: frame.slice(data),
             offset,
         }))
@@ -297,6 +310,16 @@ impl<'a> SegmentReader<'a> {
         }
     }
 
+    /// Fails for a file that ends within the current frame, unless a crash can explain that.
+    fn check_not_cut_off(&self) -> Result<(), WalError> {
+        if self.is_in_own_write {
+            let reason =
+                "the file was truncated inside a record, so acknowledged entries may be missing";
+            return Err(self.corrupt(self.offset, reason));
+        }
+        Ok(())
+    }
+
     /// Handles a complete frame that is invalid.
     fn handle_invalid_frame(&mut self, record: usize, padding: usize) -> Result<Step, WalError> {
         let body = &self.window[LENGTH_BYTES..LENGTH_BYTES + record];
@@ -314,6 +337,7 @@ impl<'a> SegmentReader<'a> {
     /// Handles a frame that extends past the end of the file, which means that it is torn or its length is corrupt.
     fn handle_frame_past_eof(&mut self, record: u64, remaining: u64) -> Result<Step, WalError> {
         const REASON: &str = "a record extends past the end of the file";
+        self.check_not_cut_off()?;
         // One chunk is enough, because a torn frame can be recognized from its first bytes.
         let peek_len = remaining.min(CHUNK_BYTES as u64) as usize;
         if !self.fill(LENGTH_BYTES + peek_len)? {

@@ -9,6 +9,9 @@
 //! record at offset 0, and clients never learn it. If a client stores a copy of the segment as a value, the copied
 //! marks are at the wrong offsets and their tags do not match.
 //!
+//! Every other write starts with a *write mark*, whose tag is that of the next byte, at which no record can start. It
+//! proves nothing about durability. Together, the two kinds show whether this crate or etcd made the last write.
+//!
 //! Invariant: in a segment with a key, only the writer can produce a mark.
 //!
 //! Earlier releases wrote marks without a tag. An untagged mark after a hole is trusted only if the segment's valid
@@ -18,6 +21,15 @@ use crate::frame::{self, LENGTH_BYTES, TAG_BYTES, Tag};
 
 /// Maximum size of a mark, including its frame.
 pub(crate) const MARK_BYTES: usize = 24;
+
+/// The tagged CRC record with which a write starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mark {
+    /// Everything before it was durable.
+    Sync,
+    /// Earlier writes may not have been synced.
+    Write,
+}
 
 /// The state needed to write and recognize the sync marks of one WAL segment: its random key, and whether it contains
 /// untagged marks. The default value has neither, which matches a segment written by etcd.
@@ -52,6 +64,22 @@ impl SyncMarks {
     /// Appends a CRC record, tagged for `offset` in the segment.
     pub(crate) fn put(&self, out: &mut Vec<u8>, crc: u32, offset: u64) {
         frame::put_crc(out, crc, self.tag(offset));
+    }
+
+    /// Appends a write mark for `offset` in the segment. Without a key it would look like a sync mark, and is omitted.
+    pub(crate) fn put_write_mark(&self, out: &mut Vec<u8>, crc: u32, offset: u64) {
+        if self.key.is_some() {
+            self.put(out, crc, offset + 1);
+        }
+    }
+
+    /// Classifies the valid CRC record at `offset`.
+    pub(crate) fn classify(&self, offset: u64, tag: Option<Tag>) -> Option<Mark> {
+        match tag {
+            Some(_) if offset > 0 && tag == self.tag(offset) => Some(Mark::Sync),
+            Some(_) if tag == self.tag(offset + 1) => Some(Mark::Write),
+            _ => None,
+        }
     }
 
     /// Returns whether `bytes`, located at `offset` in the segment, starts with a mark.

@@ -214,7 +214,7 @@ impl Wal {
     }
 
     /// Like [`Wal::append`] followed by [`Wal::sync`], but a crash leaves either all of the records or none. They go
-    /// into a new segment before it gets its name. If the disk has no space for one, this is an ordinary append.
+    /// into a new segment before it gets its name. If the disk has no space for one, nothing is written.
     #[doc(hidden)]
     pub fn append_atomically(
         &mut self,
@@ -224,17 +224,25 @@ impl Wal {
         self.check_contiguous(entries)?;
         let state = Some(self.validated_hard_state(*hard_state)?);
         self.repair()?;
-        if !entries.is_empty() {
-            let cut_result = self.cut_with(|buf, crc| put_batch(buf, crc, entries, state));
-            self.failed |= cut_result.is_err();
-            if cut_result? {
-                self.record_append(entries, state);
-                self.is_mark_due = true;
-                return Ok(());
+        if entries.is_empty() {
+            self.append(Some(hard_state), entries)?;
+            return self.sync();
+        }
+        let cut = |wal: &mut Wal| {
+            let result = wal.cut_with(|buf, crc| put_batch(buf, crc, entries, state));
+            wal.failed |= result.is_err();
+            result
+        };
+        if !cut(self)? {
+            self.release_space()?;
+            if !cut(self)? {
+                let dir = self.dir.clone();
+                return Err(WalError::Full { dir });
             }
         }
-        self.append(Some(hard_state), entries)?;
-        self.sync()
+        self.record_append(entries, state);
+        self.is_mark_due = true;
+        Ok(())
     }
 
     fn record_append(&mut self, entries: &[Entry], state: Option<HardState>) {
@@ -388,6 +396,8 @@ impl Wal {
         let mut crc = self.crc;
         if mem::take(&mut self.is_mark_due) {
             self.marks.put(&mut buffer, crc, self.offset);
+        } else {
+            self.marks.put_write_mark(&mut buffer, crc, self.offset);
         }
         encode(&mut buffer, &mut crc);
         let tail = self.tail()?;

@@ -1,6 +1,7 @@
 //! WAL space management: zero-filling ahead of the records, starting new segments, and releasing disk space.
 //!
-//! Invariant: records are written only into preallocated space, so a full disk never interrupts a write.
+//! Invariant: records are written only into preallocated space, and its size is synced first. A full disk
+//! therefore never interrupts a write, and a crash never leaves a file that ends inside a record.
 
 use std::{
     mem,
@@ -145,9 +146,11 @@ impl Wal {
             .allocate(size.next_multiple_of(frame::LENGTH_BYTES as u64))
         {
             Err(error) if is_full(&error) => Ok(false),
-            result => Ok(result
-                .map(|()| true)
-                .context("reserve space for", &tail.path)?),
+            result => {
+                result.context("reserve space for", &tail.path)?;
+                tail.file.sync_data().context("sync", &tail.path)?;
+                Ok(true)
+            }
         }
     }
 

@@ -439,7 +439,7 @@ fn writes_and_syncs_are_recorded_in_etcd_metrics() {
     let count = |name| (recorder.updates(name), recorder.value(name));
     assert_eq!(count("etcd_disk_wal_write_duration_seconds").0, 3);
     assert_eq!(count("etcd_disk_wal_fsync_duration_seconds").0, 1);
-    // The total includes one sync mark.
-    let bytes = 24.0 + 3.0 * 128.0;
+    // Each write starts with a mark.
+    let bytes = 3.0 * (24.0 + 128.0);
     assert_eq!(count("etcd_disk_wal_write_bytes_total"), (3, bytes));
 }

@@ -11,7 +11,7 @@ use raft_node_wal::{
 use transport_core::raftpb::Entry;
 
 use crate::support::{
-    create, dir, entries, entry, file_names, memory_disk, open, options, state, wal_path,
+    create, dir, entries, file_names, memory_disk, open, options, state, wal_path,
 };
 
 /// A closed log of two segments. `last_entry` is the position of its last entry in the second segment.
@@ -56,28 +56,16 @@ fn sample() -> Sample {
 }
 
 #[test]
-fn truncating_the_last_record_at_any_byte_loses_only_that_record() {
+fn a_file_that_ends_inside_its_last_entry_is_corrupt() {
     let sample = sample();
     let intact = sample.disk.content(&sample.last_segment).expect("content");
-    for length in sample.last_entry.clone() {
+    for length in sample.last_entry.clone().skip(1) {
         let (disk, dyn_disk) = memory_disk();
         copy_wal(&sample.disk, &disk);
         disk.set_content(&sample.last_segment, &intact[..length])
             .expect("cut");
-        let (mut wal, replay) = open(&dyn_disk, 2048).unwrap_or_else(|e| panic!("{length}: {e}"));
-        assert_eq!(replay.entries, sample.entries[..19], "{length}");
-        let is_torn = length != sample.last_entry.start;
-        assert_eq!(replay.repaired.is_some(), is_torn, "{length}");
-        // The next start finds exactly what was written after the repair.
-        wal.append(None, &[entry(2, 20, "new")]).expect("append");
-        wal.close().expect("close");
-        let (_, replay) = open(&dyn_disk, 2048).expect("open");
-        assert_eq!(
-            replay.entries.last(),
-            Some(&entry(2, 20, "new")),
-            "{length}"
-        );
-        assert!(replay.repaired.is_none());
+        let error = open(&dyn_disk, 2048).map(drop).expect_err("rejected");
+        assert!(error.to_string().contains("truncated"), "{length}: {error}");
     }
 }
 

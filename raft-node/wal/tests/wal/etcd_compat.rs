@@ -12,7 +12,10 @@ use transport_core::{
     raftpb::{Entry, HardState},
 };
 
-use crate::support::{METADATA, create, dir, entry, open, options, state};
+use crate::{
+    support::{METADATA, create, dir, entry, open, options, state},
+    sync_marks::without_tags,
+};
 
 /// The log of a single etcd 3.6.16 member after 14 puts, a delete and `kill -9`, without the trailing zeros.
 pub(crate) const ETCD_WAL: &[u8] = include_bytes!("../fixtures/go-3.6.16.wal");
@@ -67,6 +70,20 @@ fn reads_and_appends_to_a_wal_written_by_etcd() {
     assert_eq!(replay.hard_state, state(3, 0, 19));
 }
 
+/// etcd does not sync a file's size before it writes there.
+#[test]
+fn a_wal_of_etcd_that_ends_inside_a_record_is_repaired() {
+    let (_, intact) = open(&etcd_log(), 16384).expect("open");
+    for missing in 9..24 {
+        let disk = FaultDisk::new(1);
+        disk.create_dir(dir()).expect("create");
+        let content = &ETCD_WAL[..ETCD_WAL.len() - missing];
+        disk.set_content(&first_segment(), content).expect("write");
+        let (_, replay) = open(&(Arc::new(disk) as Arc<dyn Disk>), 16384).expect("open");
+        assert!(replay.repaired.is_some() && intact.entries.starts_with(&replay.entries));
+    }
+}
+
 #[test]
 fn the_same_records_encode_to_the_same_bytes_as_in_etcd() {
     let (_, replay) = open(&etcd_log(), 16384).expect("open");
@@ -92,9 +109,10 @@ fn the_same_records_encode_to_the_same_bytes_as_in_etcd() {
     append(HardState::default(), &entries[18..]);
     wal.close().expect("close");
     let written = disk.content(&first_segment()).expect("content");
-    // Only the first record differs: node-bin adds an 8-byte tag to it.
-    assert!(written[16..][..ETCD_WAL.len() - 8] == ETCD_WAL[8..]);
-    assert!(written[ETCD_WAL.len() + 8..].iter().all(|byte| *byte == 0));
+    // node-bin only adds a tag to the first record, and a mark to each write.
+    let (untagged, _) = without_tags(&written, false);
+    let (records, rest) = untagged.split_at(ETCD_WAL.len());
+    assert!(records == ETCD_WAL && rest.iter().all(|byte| *byte == 0));
 }
 
 /// `entries.txt` contains, as text, the records of one member of a three-member etcd 3.5.30 cluster. They include a

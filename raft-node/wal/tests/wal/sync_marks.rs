@@ -102,8 +102,7 @@ fn a_write_torn_inside_its_sync_mark_is_discarded() {
         let from = used_len(&disk.content(&first_segment()).expect("content"));
         wal.append(None, &entries(1, 2..=2, 1500)).expect("append");
         let intact = disk.content(&first_segment()).expect("content");
-        let truncated = (from..from + 24).map(|end| intact[..end].to_vec());
-        for torn in torn_variants(&intact, from).into_iter().chain(truncated) {
+        for torn in torn_variants(&intact, from) {
             let replayed = replay(&torn).unwrap_or_else(|error| panic!("{len}: {error}"));
             assert_eq!(replayed.entries.len(), 1);
         }
@@ -122,7 +121,7 @@ struct Record {
 
 /// Re-encodes the records without their tags: as an earlier release wrote them if `has_marks` is set, and otherwise as
 /// etcd does. Also returns the offset of the last record.
-fn without_tags(mut content: &[u8], has_marks: bool) -> (Vec<u8>, usize) {
+pub(crate) fn without_tags(mut content: &[u8], has_marks: bool) -> (Vec<u8>, usize) {
     let mut out = Vec::new();
     let mut last_offset = 0;
     while let len @ 1.. = u32::from_le_bytes(*content.first_chunk().expect("a length")) as usize {
