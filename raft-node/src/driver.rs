@@ -121,6 +121,7 @@ pub(crate) struct Driver {
     // Health.
     monitor: Monitor,
     drop_log: DropLog,
+    rival: lost_log::Rival,
     log_lost: bool,
 }
 
@@ -160,6 +161,7 @@ impl Driver {
             step_down: StepDown::default(),
             monitor: Monitor::new(config),
             drop_log: DropLog::default(),
+            rival: lost_log::Rival::default(),
             log_lost: false,
             cx,
         })

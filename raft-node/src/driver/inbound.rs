@@ -22,8 +22,15 @@ impl Driver {
     pub(crate) fn handle_message(&mut self, now: Duration, message: Message) {
         let verdict = self.admit(&message);
         let cx = &mut self.cx;
-        if let Some(evidence) = lost_log::evidence(cx, self.membership.voters(), &message, verdict)
+        let voters = self.membership.voters();
+        let would_depose = message.term < cx.term() && self.election.needs_no_votes(cx);
+        if self
+            .rival
+            .is_unproven(cx, voters, would_depose, now, verdict)
         {
+            return (self.drop_log).log_dropped(cx, now, DropReason::UnknownMember, &message);
+        }
+        if let Some(evidence) = lost_log::evidence(cx, voters, &message, verdict) {
             self.log_lost = true;
             cx.fatal(format!("this member has lost data: {evidence}"));
         }

@@ -3,6 +3,8 @@
 //! Such a member has forgotten votes and acknowledgements. It could help to elect a leader that lacks committed entries, or
 //! lead a second cluster (split brain). Invariant: once a loss is detected, no further message reaches raft.
 
+use std::time::Duration;
+
 use transport_core::{
     MemberId,
     raftpb::{Message, MessageType},
@@ -10,6 +12,50 @@ use transport_core::{
 
 use super::context::Context;
 use crate::admit::DropReason;
+
+/// For how many election timeouts another leader must keep sending to a sole voter. A leader without a quorum steps down
+/// within two.
+const RIVAL_TIMEOUTS: u32 = 3;
+
+/// Another leader that sends to the sole voter of a cluster.
+///
+/// It may lead the real cluster, or be a forgotten machine that was suspended while it led. The sole voter has the only
+/// copy of its writes, so it does not reply, and stops only if the rival still finds a quorum elsewhere.
+#[derive(Default)]
+pub(super) struct Rival {
+    /// When its uninterrupted series of messages started, and when the last one arrived.
+    series: Option<(Duration, Duration)>,
+}
+
+impl Rival {
+    /// Whether the message comes from a rival that has not led for long enough to prove anything. It must be dropped. This
+    /// also applies before the sole voter leads if its reply, with a higher term, `would_depose` the rival.
+    pub(super) fn is_unproven(
+        &mut self,
+        cx: &Context,
+        voters: &[u64],
+        would_depose: bool,
+        now: Duration,
+        verdict: Result<MessageType, DropReason>,
+    ) -> bool {
+        if !is_from_leader(verdict) || !(would_depose || leads_alone(cx, voters)) {
+            return false;
+        }
+        let timeout = cx.config.tick * cx.config.election_ticks as u32;
+        let series = self.series.filter(|(_, last)| now - *last < timeout);
+        let start = series.map_or(now, |(start, _)| start);
+        self.series = Some((start, now));
+        now - start < RIVAL_TIMEOUTS * timeout
+    }
+}
+
+fn is_from_leader(verdict: Result<MessageType, DropReason>) -> bool {
+    matches!(
+        verdict,
+        Ok(MessageType::Append | MessageType::Heartbeat | MessageType::Snapshot)
+            | Err(DropReason::LogLost | DropReason::ConflictsCommitted)
+    )
+}
 
 /// Describes how a message proves that the log is lost, if it does. `verdict` is the result of validating the message.
 pub(super) fn evidence(
@@ -30,8 +76,9 @@ pub(super) fn evidence(
                 "the Raft log of leader {from} conflicts with entries that this member has committed"
             )
         }
-        Ok(MessageType::Append | MessageType::Heartbeat | MessageType::Snapshot)
-            if rules_out_other_leader(cx, voters, message.term) =>
+        // A term has one leader, and the only voter has no successor.
+        _ if is_from_leader(verdict)
+            && (leads_alone(cx, voters) || (cx.is_leader() && message.term == cx.term())) =>
         {
             format!(
                 "both this member and member {from} claim to be the leader, the latter in term {}",
@@ -42,12 +89,13 @@ pub(super) fn evidence(
     })
 }
 
-/// Whether no other member can lead in `term`. A term has one leader, and the only voter has no successor.
-fn rules_out_other_leader(cx: &Context, voters: &[u64], term: u64) -> bool {
+/// Whether this member leads a cluster that has no other voter, and none about to be added.
+fn leads_alone(cx: &Context, voters: &[u64]) -> bool {
     let raft = &cx.raw_node.raft;
-    let is_alone =
-        || voters == [cx.id().0] && !raft.has_pending_conf() && raft.commit_to_current_term();
-    cx.is_leader() && (term == raft.term || (term > raft.term && is_alone()))
+    cx.is_leader()
+        && voters == [cx.id().0]
+        && !raft.has_pending_conf()
+        && raft.commit_to_current_term()
 }
 
 #[cfg(test)]
@@ -91,16 +139,30 @@ mod tests {
         assert!(fatal_error_after(Harness::new(3), append(2, 1, 2, 1)).is_some());
     }
 
+    /// Sends a heartbeat on each tick, in series of these numbers of election timeouts that are one timeout apart.
+    /// Returns whether the sole voter fails.
+    fn fails_after_heartbeats(term: u64, commit: u64, series: &[usize]) -> bool {
+        let mut harness = sole_leader();
+        let config = harness.driver.cx.config.clone();
+        let mut now = harness.now;
+        for timeouts in series {
+            for _ in 0..timeouts * config.election_ticks {
+                now += config.tick;
+                harness.driver.handle_message(now, heartbeat(term, commit));
+                assert!(harness.driver.run_until_idle(now).send.is_empty());
+            }
+            now += config.tick * config.election_ticks as u32;
+        }
+        harness.driver.status().log_lost
+    }
+
     #[test]
-    fn the_only_voter_fails_if_another_member_is_also_leader() {
+    fn the_only_voter_fails_only_if_another_member_keeps_leading_without_its_replies() {
         let term = sole_leader().driver.status().term;
-        assert_eq!(
-            fatal_error_after(sole_leader(), heartbeat(term - 1, 0)),
-            None,
-            "late"
-        );
-        assert!(fatal_error_after(sole_leader(), heartbeat(term, 0)).is_some());
-        assert!(fatal_error_after(sole_leader(), heartbeat(term + 3, 0)).is_some());
+        for (term, commit) in [(term - 1, 0), (term, 0), (term + 3, 0), (term + 3, 99)] {
+            assert!(fails_after_heartbeats(term, commit, &[4]));
+            assert!(!fails_after_heartbeats(term, commit, &[2, 2, 2]));
+        }
     }
 
     #[test]
