@@ -174,6 +174,7 @@ impl SpaceTask {
             is_compacting: reader.finished_compaction() < reader.compact_revision(),
             is_defragmenting: self.running_defrag.is_some(),
             has_alarm: self.was_full && self.alarmed_members().contains(&member.id()),
+            is_disk_full: member.disk_is_full(),
             may_compact,
             has_etcd_peers: self.peer_kinds.has_etcd(&member),
         };

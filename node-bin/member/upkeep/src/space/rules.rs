@@ -3,7 +3,7 @@
 //! This is a pure state machine that takes sizes and the time, and returns the next step. Invariant: a revision is
 //! never compacted while it is within the retention period or the retained number of revisions.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{collections::VecDeque, mem, time::Duration};
 
 use super::ages::Ages;
 
@@ -51,6 +51,8 @@ pub(super) struct SpaceUsage {
     pub is_defragmenting: bool,
     /// Whether this member has a NOSPACE alarm that was raised because its file was full.
     pub has_alarm: bool,
+    /// Whether the disk is so full that the member rejects writes.
+    pub is_disk_full: bool,
     /// Whether history may be compacted.
     pub may_compact: bool,
     /// Whether any other member runs upstream etcd.
@@ -94,6 +96,8 @@ pub(super) struct Rules {
     peaks: VecDeque<(Duration, u64)>,
     pub ages: Ages,
     wasteful_since: Option<Duration>,
+    /// The revision at the last check, if a defragmentation was due then.
+    defrag_due_at: Option<i64>,
     /// When the last defragmentation finished, and how many consecutive ones have reclaimed little space.
     last_defrag: Option<(Duration, u32)>,
     /// The free bytes before the last defragmentation.
@@ -115,6 +119,7 @@ impl Rules {
             peaks: VecDeque::new(),
             ages: Ages::default(),
             wasteful_since: None,
+            defrag_due_at: None,
             last_defrag: None,
             free_before_defrag: 0,
             compactions: (0, Duration::ZERO),
@@ -248,7 +253,16 @@ impl Rules {
         Some(Step::Compact(oldest - remaining))
     }
 
-    fn defrag(&self, now: Duration, usage: SpaceUsage) -> Option<Step> {
+    /// Defragmentation rewrites the file in place, and etcd's users may copy the file of an idle member. Unless writes are
+    /// being rejected, it therefore starts only while they change the file anyway.
+    fn defrag(&mut self, now: Duration, usage: SpaceUsage) -> Option<Step> {
+        let step = self.due_defrag(now, usage);
+        let due_at = mem::replace(&mut self.defrag_due_at, step.map(|_| usage.revision));
+        let is_written = due_at.is_some_and(|revision| revision != usage.revision);
+        step.filter(|_| is_written || usage.has_alarm || usage.is_disk_full)
+    }
+
+    fn due_defrag(&self, now: Duration, usage: SpaceUsage) -> Option<Step> {
         let interval = if usage.has_alarm {
             SECOND
         } else {

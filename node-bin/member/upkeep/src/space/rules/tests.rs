@@ -66,21 +66,36 @@ impl Member {
 
 #[test]
 fn a_day_of_periodic_growth_and_compaction_needs_at_most_one_defragmentation() {
-    let sawtooth = |second, usage: &mut SpaceUsage| usage.in_use = (50 + second % 300) * MB;
+    let sawtooth = |second, usage: &mut SpaceUsage| {
+        usage.in_use = (50 + second % 300) * MB;
+        usage.revision += 1;
+    };
     assert_eq!(Member::new(350, 50).run(24 * 3600, sawtooth), []);
     let steps = Member::new(750, 50).run(24 * 3600, sawtooth);
-    assert_eq!(steps, [(32 * 60, Step::Defrag("tidy"))]);
+    assert_eq!(steps, [(32 * 60 + 1, Step::Defrag("tidy"))]);
 }
 
 #[test]
 fn a_file_near_the_quota_is_defragmented_immediately_then_every_five_minutes() {
-    let steps = Member::new(0, 700).run(601, |_, usage| usage.size = 800 * MB);
+    let write = |_, usage: &mut SpaceUsage| usage.revision += 1;
+    let steps = Member::new(0, 700).run(604, |second, usage| {
+        usage.size = 800 * MB;
+        write(second, usage);
+    });
     assert_eq!(
         steps,
-        [0, 300, 600].map(|time| (time, Step::Defrag("near-quota")))
+        [1, 302, 603].map(|time| (time, Step::Defrag("near-quota")))
     );
-    assert_eq!(Member::new(799, 700).run(600, |_, _| {}), []);
-    assert_eq!(Member::new(850, 801).run(600, |_, _| {}), []);
+    assert_eq!(Member::new(799, 700).run(600, write), []);
+    assert_eq!(Member::new(850, 801).run(600, write), []);
+}
+
+#[test]
+fn the_file_of_an_idle_member_is_left_alone_unless_writes_are_rejected() {
+    let mut member = Member::new(900, 50);
+    assert_eq!(member.run(24 * 3600, |_, _| {}), []);
+    let steps = member.run(1, |_, usage| usage.is_disk_full = true);
+    assert_matches!(steps[..], [(_, Step::Defrag(_))]);
 }
 
 #[test]
