@@ -18,6 +18,12 @@ const RESERVED_VARIABLE: &str = "ETCD_VERSION";
 /// for their defaults, because flags built into an image would conflict with the user's environment variables.
 const DEFAULT_PREFIX: &str = "DEFAULT_";
 
+/// Whether the server runs in the container image, which sets default variables.
+pub(crate) fn is_in_image(variables: &[(String, String)]) -> bool {
+    let prefix = format!("{DEFAULT_PREFIX}{ENV_PREFIX}");
+    variables.iter().any(|(name, _)| name.starts_with(&prefix))
+}
+
 /// Adds the settings from `variables` to those of the command line.
 pub(crate) fn apply(
     settings: &mut Settings,

@@ -80,6 +80,9 @@ pub fn load(
     });
     match config {
         Ok(mut config) => {
+            if environment::is_in_image(variables) {
+                crate::overlooked_data::check_volume(&config)?;
+            }
             config.file_warnings = warnings;
             Ok(Outcome::Run(Box::new(config)))
         }

@@ -3,14 +3,14 @@
 //! The default is `NAME.etcd` in the working directory, which in a container is the volume. Setting a name for the first
 //! time, or dropping `--data-dir`, therefore selects a new directory next to the existing data.
 //!
-//! Invariant: the search never modifies any files, and never fails.
+//! Invariant: the search never modifies any files, and ignores what it cannot read.
 
 use std::{
     env, fs,
     path::{Path, PathBuf},
 };
 
-use super::Config;
+use super::{Config, LoadError};
 
 /// Maximum number of directory entries to examine, so that a large working directory does not delay the start.
 const ENTRIES_MAX: usize = 1000;
@@ -20,6 +20,23 @@ const ENTRIES_MAX: usize = 1000;
 pub fn find(config: &Config) -> Vec<PathBuf> {
     let working_dir = env::current_dir();
     working_dir.map_or_else(|_| Vec::new(), |dir| find_in(&dir, config))
+}
+
+/// Refuses to start empty next to other data. Only the container image does so, because there the working directory is
+/// this member's volume, and nobody reads the log of a healthy container.
+pub(crate) fn check_volume(config: &Config) -> Result<(), LoadError> {
+    if config.database_path().exists() || config.wal_dir().exists() {
+        return Ok(());
+    }
+    let Some(other) = find(config).pop() else {
+        return Ok(());
+    };
+    let other = other.display();
+    let default = config.data_dir.display();
+    Err(LoadError::Invalid(format!(
+        "the default data directory {default} is empty, but the volume has a member's data in {other}. To use that \
+         data, set ETCD_DATA_DIR={other}; to start empty, set ETCD_DATA_DIR={default}"
+    )))
 }
 
 fn find_in(working_dir: &Path, config: &Config) -> Vec<PathBuf> {
