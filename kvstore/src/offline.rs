@@ -7,8 +7,10 @@
 //! Invariant: a file is locked with bbolt's file lock while it is in use, so the file of a running member is rejected.
 //! Inspecting a file does not modify it.
 
+mod epoch;
 mod migrate;
 mod read;
+mod recover;
 mod restore;
 mod save;
 pub(crate) mod sizes;
@@ -21,7 +23,12 @@ use std::{
 };
 
 #[doc(hidden)]
-pub use self::read::{ListedKey, SnapshotReader};
+pub use self::{
+    epoch::Epoch,
+    read::{ListedKey, SnapshotReader, verify_checksum},
+    recover::recover,
+    restore::restore_at_revision,
+};
 pub use self::{
     migrate::migrate,
     restore::{RestoreOptions, restore},

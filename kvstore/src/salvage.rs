@@ -7,6 +7,7 @@
 //! Invariant: the file is never modified. A state with no [`Defect`] passes all startup checks.
 
 mod audit;
+mod keys_at;
 mod offline_disk;
 mod rebuild;
 mod replay;
@@ -16,6 +17,8 @@ use std::{collections::BTreeMap, fmt};
 use bytes::Bytes;
 use transport_core::raftpb::Entry;
 
+#[doc(hidden)]
+pub use self::keys_at::{KeyAgreement, KeysAt};
 pub use self::{
     audit::{Audit, Mismatch},
     rebuild::Rebuilt,

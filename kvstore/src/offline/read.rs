@@ -161,7 +161,7 @@ impl SnapshotReader {
 
 /// Verifies the file's trailing SHA-256, if it has one. Pages written by etcd have no checksums of their own, so this
 /// is the only way to detect a modified value.
-fn verify_checksum(path: &Path) -> Result<(), OfflineError> {
+pub fn verify_checksum(path: &Path) -> Result<(), OfflineError> {
     let mut file = File::open(path).map_err(io_error("open", path))?;
     if !has_checksum(file.metadata().map_err(io_error("read", path))?.len()) {
         return Ok(());

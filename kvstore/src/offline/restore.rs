@@ -15,7 +15,7 @@ use std::{
 use transport_core::raftpb::{Snapshot, SnapshotMetadata};
 
 use super::{
-    CACHE_BYTES, CHECKSUM_BYTES, OfflineError, backend_error, corrupt_error, io_error,
+    CACHE_BYTES, CHECKSUM_BYTES, Epoch, OfflineError, backend_error, corrupt_error, io_error,
     save::{RunningChecksum, has_checksum},
 };
 use crate::{
@@ -57,7 +57,31 @@ pub fn restore(
     metadata: SnapshotMetadata,
     options: RestoreOptions,
 ) -> Result<Snapshot, OfflineError> {
-    copy_database(from, to, options.skip_hash_check)?;
+    let revision = |_, latest: i64| match options.bump_revision {
+        0 => Ok(None),
+        bump => (latest.checked_add_unsigned(bump).map(Some))
+            .ok_or(OfflineError::Revision { latest, bump }),
+    };
+    restore_at_revision(
+        from,
+        to,
+        members,
+        metadata,
+        options.skip_hash_check,
+        revision,
+    )
+}
+
+/// Like [`restore`], but `revision` receives the snapshot's epoch and revision, and returns the one to raise it to, if any.
+pub fn restore_at_revision(
+    from: &Path,
+    to: &Path,
+    members: Vec<Member>,
+    metadata: SnapshotMetadata,
+    skip_hash_check: bool,
+    revision: impl FnOnce(Epoch, i64) -> Result<Option<i64>, OfflineError>,
+) -> Result<Snapshot, OfflineError> {
+    copy_database(from, to, skip_hash_check)?;
     let backend = BoltBackend::open_existing(to, CACHE_BYTES).map_err(backend_error(from))?;
     let view = backend.view().map_err(backend_error(from))?;
     check_rows(&*view).map_err(corrupt_error(from))?;
@@ -70,8 +94,9 @@ pub fn restore(
         conf_state: metadata.conf_state.clone().map(Arc::new),
     };
     position.write(&mut batch);
-    if options.bump_revision > 0 {
-        bump(latest, options.bump_revision, &mut batch)?;
+    let term = Position::read(&*view).map_or(0, |position| position.term);
+    if let Some(revision) = revision(Epoch::of_term(term), latest)? {
+        raise_revision(revision, &mut batch);
     }
     drop(view);
     backend.commit(&batch).map_err(backend_error(to))?;
@@ -127,10 +152,8 @@ fn replace_members(
     Ok(document)
 }
 
-fn bump(latest: i64, bump: u64, batch: &mut Batch) -> Result<(), OfflineError> {
-    let bumped_revision = latest.checked_add_unsigned(bump);
-    let main = bumped_revision.ok_or(OfflineError::Revision { latest, bump })?;
+/// Sets the revision, and marks it as compacted.
+pub(super) fn raise_revision(main: i64, batch: &mut Batch) {
     batch.put(Bucket::Key, Revision::new(main, 0).row_key().to_vec(), "");
     batch.put(Bucket::Meta, SCHEDULED_COMPACT, compact_row(main));
-    Ok(())
 }

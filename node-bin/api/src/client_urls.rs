@@ -26,7 +26,7 @@ use node_member_core::{
     server::RunningMember,
 };
 use node_telemetry::metrics::Metrics;
-use node_upkeep::{bootstrap_guard, partial_restore, tasks};
+use node_upkeep::{bootstrap_guard, restore_check, tasks};
 use raft_node::Fault;
 use tokio::{
     net::TcpListener,
@@ -113,15 +113,11 @@ impl ClientUrls {
             self.stop
                 .run_until_cancelled(gate.wait_until_admitted())
                 .await;
-            let restore_check = async {
-                if !gate.has_bootstrapped() {
-                    return Ok(());
-                }
-                let check = partial_restore::check(&self.member);
-                self.stop.run_until_cancelled(check).await.unwrap_or(Ok(()))
-            };
-            // A restart skips the check, so it runs as early as possible.
-            tokio::try_join!(tasks::publish(&self.member, &self.stop), restore_check).map(drop)
+            let check = restore_check::check(&self.member, &gate);
+            match self.stop.run_until_cancelled(check).await {
+                Some(Ok(())) => tasks::publish(&self.member, &self.stop).await,
+                outcome => outcome.unwrap_or(Ok(())),
+            }
         });
         let local_fallback = async {
             tasks::wait_until_local_fallback(&self.member).await;
@@ -130,7 +126,7 @@ impl ClientUrls {
         tokio::select! {
             publish_result = &mut publish_future => {
                 publish_result?;
-                if gate.blocked_reason().is_some() {
+                if gate.blocked_reason().is_some() || gate.unconfirmed_revision().is_some() {
                     // The member was stopped before its admission.
                     return Ok(());
                 }

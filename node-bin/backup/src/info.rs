@@ -3,7 +3,7 @@
 //!
 //! It contains no secrets and is never encrypted, so listing backups requires no key.
 
-use kvstore::{salvage::ApplyRules, version::Version};
+use kvstore::{offline::Epoch, salvage::ApplyRules, version::Version};
 use serde::{Deserialize, Serialize};
 use transport_core::{ClusterId, MemberId};
 
@@ -26,6 +26,9 @@ pub struct Info {
     pub member_name: String,
     /// When the history started, in Unix milliseconds.
     pub began_ms: u64,
+    /// The [`Epoch`] of the cluster, which is 0 until its first recovery.
+    #[serde(default)]
+    pub(crate) epoch: u64,
     pub(crate) rules: ApplyRules,
 }
 
@@ -48,8 +51,16 @@ impl Info {
             member_id: member.0,
             member_name: name.into(),
             began_ms: 0,
+            epoch: 0,
             rules,
         }
+    }
+
+    /// Identifies the Raft log that the history copies. Only histories of one lineage can be compared, joined, or replace each
+    /// other, because a recovery keeps the cluster ID and starts another log.
+    #[doc(hidden)]
+    pub fn lineage(&self) -> (u64, Epoch) {
+        (self.cluster_id, Epoch(self.epoch))
     }
 
     /// Parses an `info` object. Rejects a history written by a newer release, which may apply entries differently.

@@ -42,7 +42,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use kvstore::{Image, Reader, SharedRecorder, Store};
+use kvstore::{Image, Reader, SharedRecorder, Store, offline::Epoch};
 use node_telemetry::metrics::declared::{BACKUP_COVERED, BACKUP_QUEUE};
 use parking_lot::Mutex;
 use tokio::{
@@ -186,6 +186,7 @@ pub struct Sender {
     failures: Arc<Failures>,
     threads: TaskTracker,
     draining: CancellationToken,
+    term: Box<dyn Fn() -> u64 + Send + Sync>,
 }
 
 impl Sender {
@@ -207,8 +208,16 @@ impl Sender {
             failures,
             threads: TaskTracker::new(),
             draining: CancellationToken::new(),
+            term: Box::new(|| 0),
             options,
         }
+    }
+
+    /// Sets the source of the current Raft term, from which each history learns whether the cluster was recovered.
+    #[doc(hidden)]
+    pub fn with_term(mut self, term: impl Fn() -> u64 + Send + Sync + 'static) -> Sender {
+        self.term = Box::new(term);
+        self
     }
 
     /// Returns the queue to which the apply thread pushes entries.
@@ -430,6 +439,7 @@ impl Sender {
     fn info(&self, started_ms: u64) -> Info {
         let mut info = self.options.info.clone();
         info.began_ms = started_ms;
+        info.epoch = Epoch::of_term((self.term)()).0;
         info
     }
 

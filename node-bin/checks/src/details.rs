@@ -31,6 +31,8 @@ pub struct Context {
     pub certificates: BTreeMap<String, Validity>,
     /// The observer's Unix time.
     pub at: f64,
+    /// The revision at each of the cluster's [`strangers`](Cluster::strangers) that reported one.
+    pub stranger_revisions: BTreeMap<String, f64>,
 }
 
 /// Additional observations about one member.
@@ -55,6 +57,7 @@ pub struct ExtraMetrics {
     /// Whether the member runs with `--self-heal`.
     pub(crate) can_heal: bool,
     pub(crate) heal_step: Option<String>,
+    pub(crate) is_heal_denied: bool,
     pub(crate) heals: f64,
     /// Whether the cluster's membership differs from the member's members file. `None` without `--members-file`.
     pub(crate) list_differs: Option<bool>,
@@ -167,6 +170,7 @@ impl ExtraMetrics {
             "node_bin_in_flight_refused_total" => self.rejected += value,
             "node_bin_in_flight_waiting" => self.waiting += value,
             "node_bin_in_flight_wait_duration_seconds_sum" => self.waited += value,
+            "node_bin_heal_denied" => self.is_heal_denied = value > 0.0,
             "node_bin_heals_total" => self.heals += value,
             "node_bin_backup_covered_timestamp_seconds" => self.backup_covered = Some(value),
             "node_bin_auto_defrag" => self.auto_defrag = Some(value > 0.0),

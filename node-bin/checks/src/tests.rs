@@ -143,6 +143,8 @@ const CASES: &[(Fault, Expected)] = &[
     (|c| set_hashes(c, [1, 2, 1]), &[("corrupt", Problem, "nb")]),
     (|c| set_hashes(c, [1, 2, 3]), &[("corrupt", Problem, "")]),
     (|c| set_hashes(c, [1, 1, 1]), &[]),
+    (|c| { update_all(c, |r| (r.applied, r.revision) = (Some(9.0), Some(5.0))); update_member(c, 1, |r| r.revision = Some(7.0)) }, &[("corrupt", Problem, "")]),
+    (|c| { update_all(c, |r| (r.applied, r.revision) = (Some(9.0), Some(5.0))); latest_reading(c, 1).revision = Some(6.0) }, &[]),
     (|c| raise_alarm(c, "NOSPACE"), &[("space-alarm", Problem, "nb")]),
     (|c| observe(&mut latest_reading(c, 2).fsync, 20.0, 0.04), &[("disk-log", Warning, "nc")]),
     (|c| observe(&mut latest_reading(c, 2).fsync, 5.0, 0.04), &[]),

@@ -341,7 +341,7 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
     ]),
     ("Unsafe feature", &[
         flag("force-new-cluster", Bool, "false", Used,
-            "Force the creation of a new single-member cluster from this member's data.").logged(),
+            "Make this member the only one of its cluster, unless a peer is running. To recover from quorum loss, prefer etcdutl recover.").logged(),
         flag("unsafe-no-fsync", Bool, "false", Used,
             "Do not fsync writes to the WAL. Data can be lost if the machine crashes."),
     ]),

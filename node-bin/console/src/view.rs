@@ -111,6 +111,7 @@ impl ClusterObservation {
                 ))
             });
         Context {
+            stranger_revisions: Default::default(),
             members: members.collect(),
             at: self.observed_at,
             ..Context::default()

@@ -100,31 +100,40 @@ impl Failure {
 /// member, and is started again after each restart. `restore` creates the data directory from a snapshot if a members file
 /// asks for that.
 pub async fn run_process(
-    config: Config,
+    mut config: Config,
     network: impl Fn() -> PeerNetwork,
     signal: impl Future<Output = &'static str>,
     companion: impl for<'r> Fn(&'r Running) -> BoxFuture<'r, ()>,
     restore: RestoreSnapshot,
 ) -> Result<ExitReason, Failure> {
-    let mode = MembershipMode::new(&config, || network().connector)?;
-    let process = Process {
-        config,
-        network,
-        mode,
-        restore,
-    };
-    tokio::select! {
-        never = process.mode.run_in_background() => match never {},
-        exit_reason = Box::pin(run_members(&process, signal, companion)) => exit_reason,
+    let mut signal = pin!(signal);
+    loop {
+        let process = Process {
+            mode: MembershipMode::new(&config, || network().connector)?,
+            config: config.clone(),
+            network: &network,
+            restore,
+        };
+        let exit_reason = tokio::select! {
+            never = process.mode.run_in_background() => match never {},
+            exit_reason = Box::pin(run_members(&process, &mut signal, &companion)) => exit_reason?,
+        };
+        if let Some(exit_reason) = exit_reason {
+            return Ok(exit_reason);
+        }
+        tracing::warn!(
+            "ignoring --force-new-cluster, because the cluster has a quorum; remove the setting"
+        );
+        config.force_new_cluster = false;
     }
 }
 
+/// Returns `None` if the process must start again without `--force-new-cluster`, which decides its mode.
 async fn run_members(
     process: &Process<impl Fn() -> PeerNetwork>,
-    signal: impl Future<Output = &'static str>,
-    companion: impl for<'r> Fn(&'r Running) -> BoxFuture<'r, ()>,
-) -> Result<ExitReason, Failure> {
-    let mut signal = pin!(signal);
+    mut signal: impl Future<Output = &'static str> + Unpin,
+    companion: &impl for<'r> Fn(&'r Running) -> BoxFuture<'r, ()>,
+) -> Result<Option<ExitReason>, Failure> {
     let mut data = DataState::Unopened;
     let mut early_probes = EarlyProbes::Wait;
     loop {
@@ -132,8 +141,11 @@ async fn run_members(
             result = process.start(data, early_probes) => result.inspect_err(|failure| process.log_failure(failure))?,
             name = &mut signal => {
                 tracing::info!(signal = name, "received signal during the start");
-                return Ok(ExitReason::Stopped);
+                return Ok(Some(ExitReason::Stopped));
             }
+        };
+        let Some(running) = running else {
+            return Ok(None);
         };
         early_probes = EarlyProbes::Respond;
         let companion_task = async {
@@ -152,7 +164,7 @@ async fn run_members(
         data = match (outcome, stop_result.map_err(|_| Failure::StopTimedOut)?) {
             // Ignore a shutdown error here, because it only repeats the failure that self-healing is about to repair.
             (Outcome::Restart(data), _) => data,
-            (Outcome::Exit(exit_reason), Ok(())) => return Ok(exit_reason),
+            (Outcome::Exit(exit_reason), Ok(())) => return Ok(Some(exit_reason)),
             (_, Err(EmbedError::Failed(reason))) => return Err(Failure::Stopping(reason)),
             (_, Err(error)) => return Err(Failure::Stopping(error.to_string())),
         };
@@ -174,20 +186,26 @@ struct Process<N> {
 }
 
 impl<N: Fn() -> PeerNetwork> Process<N> {
-    /// Starts a member, retrying as often as necessary.
+    /// Starts a member, retrying as often as necessary. Returns `None` if `--force-new-cluster` must be ignored.
     async fn start(
         &self,
         mut data: DataState,
         mut early_probes: EarlyProbes,
-    ) -> Result<Running, Failure> {
+    ) -> Result<Option<Running>, Failure> {
         let mode = &self.mode;
         loop {
             let config = self.config.clone();
             let metrics = Metrics::new().map_err(EmbedError::from)?;
             if let MembershipMode::Static = mode {
                 node_lifecycle::check_no_unfinished_healing(&config)?;
-                self.check_forced_start().await?;
-                return Ok(start::start_on(config, metrics, (self.network)()).await?);
+                let options = LaunchOptions {
+                    awaits_majority: true,
+                    ..LaunchOptions::unsupervised(&config)
+                };
+                return match start::launch(config, metrics, (self.network)(), options).await {
+                    Err(LaunchError::QuorumExists) => Ok(None),
+                    result => Ok(Some(result.map_err(LaunchError::into_public)?)),
+                };
             }
             mode.register_metrics(&metrics.recorder());
             let (plan, is_first_attempt) = match mode.recover(data).await? {
@@ -203,12 +221,14 @@ impl<N: Fn() -> PeerNetwork> Process<N> {
                 gate: mode.prepare().await?.into(),
                 early_probes,
                 port_zero: PortZero::Keep,
+                awaits_majority: true,
             };
             // After a failure, ignore writes to existing files. Otherwise, a startup that writes to its files and then
             // fails would be retried forever.
             mode.record_files(is_first_attempt).await?;
             data = match start::launch(config, metrics, (self.network)(), options).await {
-                Ok(running) => return Ok(running),
+                Ok(running) => return Ok(Some(running)),
+                Err(LaunchError::QuorumExists) => return Ok(None),
                 Err(LaunchError::Start(StartError::Boot(
                     BootError::Unlisted(_) | BootError::Bootstrapped(_),
                 ))) => DataState::Empty,
@@ -221,16 +241,6 @@ impl<N: Fn() -> PeerNetwork> Process<N> {
                 Err(error @ LaunchError::Backup(_)) => return Err(error.into_public().into()),
             };
         }
-    }
-
-    async fn check_forced_start(&self) -> Result<(), Failure> {
-        if self.config.force_new_cluster && self.config.has_members_file() {
-            let network = (self.network)();
-            let listeners = Listeners::bind(&self.config, network.accepted);
-            let peers = listeners.map_err(StartError::from)?.peers;
-            node_lifecycle::check_forced_start(&self.config, peers, network.connector).await?;
-        }
-        Ok(())
     }
 
     /// Logs etcd's messages for a failed startup. Some of them have level `fatal`, so they are only logged for a

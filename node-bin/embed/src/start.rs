@@ -5,7 +5,8 @@
 //!
 //! 1. [`Ports::bind`] binds the sockets and loads the certificates.
 //! 2. [`Extensions::load`] validates the settings of authentication, tracing and backup.
-//! 3. [`Storage::recover`] opens or creates the WAL and the database. It is the first stage that writes to `member/`.
+//! 3. [`Storage::recover`] opens or creates the WAL and the database. It is the first stage that writes to `member/`,
+//!    and asks the peers first if that could be dangerous.
 //! 4. [`Raft::start`] starts the transport and the Raft node. It is the last stage that can fail.
 //! 5. [`serve::start`] starts the background tasks, and serves clients once the member has published its attributes.
 //!
@@ -27,13 +28,16 @@ mod settings;
 mod stop;
 mod storage;
 mod store;
+mod takeover;
 mod version;
 
 use std::{fs, sync::Arc, time::Duration};
 
 use node_config::Config;
 use node_host::listen::PeerNetwork;
+use node_member_core::{bootstrap::peer_check::PeerCheck, peers::peer_client::PeerClient};
 use node_telemetry::metrics::Metrics;
+use transport_http::client::Client;
 
 pub(crate) use self::{
     error::LaunchError,
@@ -76,7 +80,18 @@ pub(crate) async fn launch(
     // Set the commit here, because `main` does not run for an embedded member.
     node_config::version::set_commit(COMMIT);
     let ports = Ports::bind(&mut config, &metrics.recorder(), network, options.port_zero)?;
-    let probes = probes::serve(options.early_probes, &config, &ports, &metrics);
+    let client = Client::with_connector(ports.security.connector(), config.peer_dial_timeout());
+    let check = Arc::new(PeerCheck::new(
+        PeerClient::new(client, None),
+        config.peer_dial_timeout(),
+    ));
+    let probes = probes::serve(
+        options.early_probes,
+        &config,
+        &ports,
+        &metrics,
+        check.clone(),
+    );
     let mut new_dirs = vec![
         config.snap_dir(),
         config.member_dir(),
@@ -85,7 +100,7 @@ pub(crate) async fn launch(
     new_dirs.retain(|dir| dir.symlink_metadata().is_err());
     let result = tokio::select! {
         biased;
-        result = Box::pin(launch_on(ports, Arc::new(config), metrics, options)) => result,
+        result = Box::pin(launch_on(ports, Arc::new(config), metrics, options, &check)) => result,
         never = probes => match never {},
     };
     if result.is_err() {
@@ -100,14 +115,18 @@ pub(crate) async fn launch(
 
 /// Runs the stages that follow the binding of `ports`.
 async fn launch_on(
-    ports: Ports,
+    mut ports: Ports,
     config: Arc<Config>,
     metrics: Metrics,
     options: LaunchOptions,
+    check: &PeerCheck,
 ) -> Result<Running, LaunchError> {
     let recorder = metrics.recorder();
     let mut extensions = Extensions::load(&config, &recorder)?;
-    let storage = Storage::recover(config, &recorder, &ports, &options).await?;
+    let recovery = Storage::recover(config.clone(), &recorder, &ports.security, &options, check);
+    let peer_port = (&config.listen_peer_urls[..], ports.security.tls().cloned());
+    let storage =
+        node_lifecycle::announce(check, &mut ports.listeners.peers, peer_port, recovery).await?;
     if ports.has_assigned_peer_port {
         storage.warn_about_changed_peer_urls();
     }

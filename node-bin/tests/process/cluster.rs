@@ -1,6 +1,6 @@
 //! Tests with clusters of several members.
 
-use std::{collections::BTreeSet, ops::Deref, path::Path, process::Command, time::Duration};
+use std::{collections::BTreeSet, fs, ops::Deref, path::Path, process::Command, time::Duration};
 
 use kvstore::pb::etcdserverpb::MemberPromoteRequest;
 use rustix::process::Signal;
@@ -244,9 +244,15 @@ fn a_member_may_restart_with_other_urls_and_another_name() {
 #[test]
 fn members_of_different_clusters_reject_each_other_and_keep_running() {
     let mut cluster = Cluster::new(2, &[]);
-    let mut first = cluster.spawn(0);
+    drop(cluster.start());
+    let [dir, kept] = [0, 9].map(|index| cluster.default_data_dir(index));
+    fs::rename(&dir, &kept).unwrap();
+    fs::remove_dir_all(cluster.default_data_dir(1)).unwrap();
     cluster.launcher.token = "other".into();
-    let mut second = cluster.spawn(1);
+    drop(cluster.start());
+    fs::remove_dir_all(&dir).unwrap();
+    fs::rename(kept, dir).unwrap();
+    let [mut first, mut second] = [0, 1].map(|index| cluster.spawn(index));
     let headers = [
         ("x-etcd-cluster-id", "7"),
         ("x-raft-to", "1"),

@@ -516,3 +516,54 @@ fn incomplete_backup_settings_fail_startup_without_connecting() {
     assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
     assert!(!data_dir.exists());
 }
+
+#[test]
+fn a_recovery_uses_a_newer_backup_and_is_not_compared_with_it() {
+    let backup = Backup::in_temp_dir();
+    let [data, old] = ["data", "old"].map(|name| backup.dir.path().join(name));
+    backup.start_single_member().terminate();
+    output(Command::new("cp").arg("-r").args([&data, &old]));
+    let mut member = backup.start_single_member();
+    wait_until_backed_up(&member);
+    member.put("only in the backup", "").unwrap();
+    member.terminate();
+    fs::remove_dir_all(&data).unwrap();
+    fs::rename(&old, &data).unwrap();
+
+    let report = backup.run("etcdutl recover", "--data-dir=data").unwrap();
+    assert!(report.contains("The data comes from file://"), "{report}");
+    let old_histories = backup.histories();
+    let mut member = backup.start_single_member();
+    assert_eq!(key_count(&member), 1);
+    member.put("later", "").unwrap();
+    wait_until_backed_up(&member);
+    member.terminate();
+    backup.run("backup verify", "").unwrap();
+    assert_eq!(backup.histories().len(), old_histories.len() + 1);
+
+    // The same backup now has histories from both sides of the recovery.
+    backup.run("etcdutl recover", "--data-dir=data").unwrap();
+    assert_eq!(key_count(&backup.start_single_member()), 2);
+}
+
+#[test]
+fn a_recovery_refuses_a_backup_whose_member_was_rolled_back() {
+    let backup = Backup::in_temp_dir();
+    let [data, old] = ["data", "old"].map(|name| backup.dir.path().join(name));
+    let run_with_puts = |count| {
+        let mut member = backup.start_single_member();
+        wait_until_backed_up(&member);
+        (0..count).for_each(|_| drop(member.put("key", "").unwrap()));
+        member.terminate();
+    };
+    run_with_puts(0);
+    output(Command::new("cp").arg("-r").args([&data, &old]));
+    run_with_puts(20);
+    fs::remove_dir_all(&data).unwrap();
+    fs::rename(&old, &data).unwrap();
+    run_with_puts(1);
+    let error = backup
+        .run("etcdutl recover", "--data-dir=data")
+        .unwrap_err();
+    assert!(error.contains("before and after a restore"), "{error}");
+}

@@ -383,12 +383,18 @@ fn a_wiped_member_whose_flags_list_only_itself_heals_with_the_root_password() {
         members[1].etcdctl(&format!("--command-timeout=60s {line}"));
     }
     members[0].terminate();
-    fs::remove_dir_all(cluster.default_data_dir(0)).unwrap();
     let start = |flags: &[String]| {
         let mut command = with_self_heal(kubeadm_command(&cluster, 0));
         command.args(FLAGS).args(flags);
         MemberProcess::spawn(command, cluster.ports[0])
     };
+    let mut member = start(&[]);
+    member.wait_for_log(
+        "self-healing cannot work with the current settings, so this member could not replace itself if it lost its data",
+    );
+    assert_eq!(member.metric("node_bin_heal_denied"), Some(1.0));
+    member.terminate();
+    fs::remove_dir_all(cluster.default_data_dir(0)).unwrap();
     let member = start(&[]);
     wait_for_readyz_failure(&member, "user name is empty");
     drop(member);
@@ -397,6 +403,7 @@ fn a_wiped_member_whose_flags_list_only_itself_heals_with_the_root_password() {
     let mut member = start(&[format!("--self-heal-user-file={}", file.display())]);
     member.wait_for_log(JOINING_MESSAGE);
     member.wait_for_log(HEALED_MESSAGE);
+    assert_eq!(member.metric("node_bin_heal_denied"), Some(0.0));
 }
 
 #[test]

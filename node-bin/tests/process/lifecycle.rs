@@ -238,14 +238,22 @@ fn systemd_status_lists_the_peers_that_the_first_member_waits_for() {
     let cluster = Cluster::new(2, &[]);
     let dir = tempfile::tempdir().unwrap();
     let systemd = Systemd::new(dir.path());
-    let mut first_command = cluster.command(0);
-    first_command.env("NOTIFY_SOCKET", &systemd.path);
-    let _first = MemberProcess::spawn(first_command, cluster.ports[0]);
+    let spawn_first = || {
+        let mut command = cluster.command(0);
+        command.env("NOTIFY_SOCKET", &systemd.path);
+        MemberProcess::spawn(command, cluster.ports[0])
+    };
+    let first = spawn_first();
     let missing_peer_url = url(cluster.ports[1].peer);
-    let status = format!("STATUS=Waiting for other members: {missing_peer_url}");
-    assert_eq!(systemd.recv(), status);
-    let _second = cluster.restart(1);
+    let status = systemd.recv();
+    assert!(status.starts_with("STATUS=Starting: waiting") && status.ends_with(&missing_peer_url));
+    let second = cluster.restart(1);
     while !systemd.recv().starts_with("READY=1\n") {}
+
+    drop((first, second));
+    let _first = spawn_first();
+    let status = format!("STATUS=Waiting for other members: {missing_peer_url}");
+    while systemd.recv() != status {}
 }
 
 /// The lines with this message.

@@ -13,9 +13,12 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use testkit::process::Process;
 
-use crate::member::{
-    MemberProcess, Ports, SERVING, WAIT_TIMEOUT, command, eventually, get, node_bin_command,
-    try_get, url, wait_for_process,
+use crate::{
+    healing::wait_for_readyz_failure,
+    member::{
+        MemberProcess, Ports, SERVING, WAIT_TIMEOUT, command, eventually, get, node_bin_command,
+        try_get, url, wait_for_process,
+    },
 };
 
 /// A process whose standard error is a full socket, as when journald hangs.
@@ -212,7 +215,7 @@ fn questionable_settings_log_the_same_warnings_as_etcd() {
 }
 
 #[test]
-fn members_with_different_peer_lists_log_an_error_with_both_cluster_ids() {
+fn members_with_different_peer_lists_report_the_mismatch() {
     let temp_dir = tempfile::tempdir().unwrap();
     let ports = [(); 3].map(|()| Ports::free());
     let start = |index: usize, peer_count: usize| {
@@ -224,18 +227,7 @@ fn members_with_different_peer_lists_log_an_error_with_both_cluster_ids() {
         command.arg(format!("--initial-cluster={}", initial_cluster.join(",")));
         MemberProcess::spawn(command, ports[index])
     };
-    let mut members = [start(0, 2), start(1, 3)];
-    let [first, second] = members.each_mut().map(|member| {
-        let mut log = member.wait_for_log("request sent was ignored due to cluster ID mismatch");
-        log.pop().unwrap()
-    });
-    assert_eq!(first["level"], "error");
-    assert_eq!(
-        first["remote-peer-cluster-id"],
-        second["local-member-cluster-id"]
-    );
-    assert_ne!(
-        first["remote-peer-cluster-id"],
-        first["local-member-cluster-id"]
-    );
+    for member in &[start(0, 2), start(1, 3)] {
+        wait_for_readyz_failure(member, "cluster ID mismatch");
+    }
 }

@@ -218,9 +218,8 @@ fn assert_unrestored_member_stays_down(restore_flags: &[&str]) {
         restore.args(["--initial-cluster", &cluster.initial_cluster()]);
         output(restore.args(["--initial-advertise-peer-urls", &url(ports.peer)]));
     }
-    // The empty member starts first, so it cannot query its peers before it bootstraps.
+    // The empty member starts first, so no peer lists it as started.
     let mut empty_member = cluster.spawn(2);
-    empty_member.wait_for_log("starting local member");
     let mut restored_members = [0, 1].map(|index| cluster.spawn(index));
     let (log, code) = empty_member.wait_for_exit();
     let is_serving_line = |line: &Value| line["msg"] == SERVING;

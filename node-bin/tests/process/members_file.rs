@@ -13,7 +13,7 @@ use testkit::request;
 use crate::{
     healing::wait_for_readyz_failure,
     member::{MemberProcess, Ports, SERVING, command, eventually, eventually_slow, url},
-    tool::etcdctl,
+    tool::{etcdctl, tool_output},
 };
 
 /// Five machines that share one members file.
@@ -235,8 +235,9 @@ fn a_member_dropped_by_force_new_cluster_keeps_its_data_until_an_operator_decide
     let [n0, n1] = machines.start([0, 1]);
     drop(n0);
     machines.flags.push("--force-new-cluster".into());
-    assert!(format!("{:?}", machines.spawn(0).wait_for_exit()).contains("would split the cluster"));
-    drop(n1);
+    let [n0] = machines.start([0]);
+    wait_for_members(&n0, "n0 n1");
+    drop((n0, n1));
     machines.start([0])[0].terminate();
     machines.flags.pop();
     let [n0] = machines.start([0]);
@@ -368,4 +369,27 @@ fn a_root_password_that_is_added_later_enables_authentication_from_a_follower() 
             .is_err_and(|error| error.message().contains("user name is empty"))
     });
     n1.etcdctl("--user root:secret --command-timeout 30s user get app");
+}
+
+#[test]
+fn a_recovered_member_adds_the_others_once_their_directories_are_set_aside() {
+    let machines = Machines::with_members(&[0, 1, 2]);
+    let members = machines.start([0, 1, 2]);
+    put_key(&members[2], "key");
+    let old_ids = ids(&members[2]);
+    drop(members);
+    let survivor = machines.path("n2");
+    tool_output(&[
+        "etcdutl",
+        "recover",
+        "--data-dir",
+        survivor.to_str().unwrap(),
+    ]);
+    for name in ["n0", "n1"] {
+        fs::rename(machines.path(name), machines.path(&format!("{name}.old"))).unwrap();
+    }
+    let [n0, _n1, n2] = machines.start([0, 1, 2]);
+    wait_for_members(&n2, "n0 n1 n2");
+    wait_for_key(&n0, "key");
+    assert_eq!(ids(&n2), old_ids);
 }

@@ -99,7 +99,7 @@ fn repair(source: &Files, flags: &[&str]) -> (String, Option<(StateSummary, Keys
 
 /// Checks that the output is the model at the revision that the report names. Returns that revision.
 fn verified_revision(source: &Files, model: &Model, case: &str) -> Option<i64> {
-    let (report, output) = repair(source, &[]);
+    let (report, output) = repair(source, &["--uncommitted=false"]);
     let (summary @ (revision, ..), keys) = output?;
     assert!(
         model.summaries.contains(&summary) && revision <= model.committed_revision,
@@ -351,14 +351,24 @@ fn the_printed_command_recovers_a_member_that_fails_to_start() {
     assert!(
         tool_error(&repair_args(&snapshot_path)).ends_with("exists; choose a different --output")
     );
-    let restore = report.lines().last().unwrap().replace("NEW_DIR", &new_dir);
-    tool_output(&restore.split_whitespace().collect::<Vec<_>>());
-    let member = MemberProcess::start(command("m", new_dir.as_ref(), ports), ports);
-    let response = member.call(request::all_keys()).unwrap();
-    assert_eq!(response.count, 20);
+    let mut lines = report.lines().map(str::trim);
+    let recover = lines.find(|line| line.starts_with("etcdutl recover"));
+    tool_output(&Vec::from_iter(recover.unwrap().split(' ')));
+    tool_output(&[
+        "snapshot",
+        "restore",
+        &snapshot_path,
+        "--data-dir",
+        &new_dir,
+        "--name=m",
+        "--initial-cluster=m=http://localhost:2380",
+    ]);
+    for dir in [&data_dir, &new_dir] {
+        let member = MemberProcess::start(command("m", dir.as_ref(), ports), ports);
+        assert_eq!(member.call(request::all_keys()).unwrap().count, 20);
+    }
 
     // The WAL of a restored member starts at index 1, but does not contain the data.
-    drop(member);
     fs::remove_file(Path::new(&new_dir).join(DB)).unwrap();
     let error = tool_error(&["etcdutl", "repair", "--data-dir", &new_dir]);
     assert_eq!(error, "no data can be read; restore a backup");
@@ -372,16 +382,8 @@ fn the_report_starts_with_a_verdict_and_the_next_command() {
         files
     };
     for (files, verdict, next_step) in [
-        (
-            generate_files(0).0,
-            "no damage",
-            "restore the snapshot file",
-        ),
-        (
-            files_without(0, DB),
-            "can be saved",
-            "restore the snapshot file",
-        ),
+        (generate_files(0).0, "no damage", "etcdutl recover"),
+        (files_without(0, DB), "can be saved", "etcdutl recover"),
         (
             files_without(1, DB),
             "can be saved",
@@ -400,7 +402,7 @@ fn the_report_starts_with_a_verdict_and_the_next_command() {
         (
             with_zeroed_pages(&generate_files(2).0, [0, 1]),
             "cannot be verified",
-            "saved.db --salvage",
+            "data --salvage",
         ),
     ] {
         let (report, _) = repair(&files, &[]);

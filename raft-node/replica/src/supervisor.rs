@@ -323,6 +323,7 @@ impl<S: Application> Supervisor<S> {
             }
             if self.shared.startup.has_bootstrapped_alone {
                 bootstrap_guard::listen(
+                    bootstrap_guard::LISTEN_PERIOD,
                     || self.shared.stops_if_older_cluster_found(),
                     || self.peer_from_older_cluster(),
                 )

@@ -15,7 +15,10 @@ use tokio::time::{Instant, sleep};
 
 /// How long a newly bootstrapped member listens before serving clients. This covers three connection attempts from each
 /// running member.
-const LISTEN_PERIOD: Duration = Duration::from_millis(300);
+pub const LISTEN_PERIOD: Duration = Duration::from_millis(300);
+/// The period for an address whose packets may have been dropped while the member was down, as a container's are. TCP
+/// repeats a connection attempt only after a second.
+pub const REMOTE_LISTEN_PERIOD: Duration = Duration::from_millis(1500);
 /// Interval between checks during the listening period.
 const LISTEN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long after a bootstrap even a member with data is stopped. Clients can be faster than the old peers, whose
@@ -43,22 +46,23 @@ impl Probation {
     }
 }
 
-/// Returns after the listening period, or immediately if the member is not on probation. Does not return if [`watch`] is
+/// Returns after `period`, or immediately if the member is not on probation. Does not return if [`watch`] is
 /// about to shut this member down.
 pub async fn listen(
+    period: Duration,
     is_on_probation: impl Fn() -> bool,
     unknown_peer: impl Fn() -> Option<MemberId>,
 ) {
     if is_on_probation() {
-        sleep(LISTEN_PERIOD).await;
+        sleep(period).await;
     }
     while is_on_probation() && unknown_peer().is_some() {
         sleep(LISTEN_POLL_INTERVAL).await;
     }
 }
 
-/// Resolves when an unknown member has connected during the probation, and logs one that connects later. After the
-/// [`listen`] period, it checks once per `interval`.
+/// Resolves when an unknown member has connected during the probation, and logs one that connects later. After
+/// [`LISTEN_PERIOD`], it checks once per `interval`.
 pub async fn watch(
     interval: Duration,
     is_alone: impl Fn() -> bool,
@@ -130,11 +134,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_newly_bootstrapped_or_empty_member_waits_for_old_peers_before_serving() {
         let started = Instant::now();
-        listen(|| false, || Some(MemberId(2))).await;
+        listen(LISTEN_PERIOD, || false, || Some(MemberId(2))).await;
         assert_eq!(started.elapsed(), Duration::ZERO);
-        listen(|| true, || None).await;
+        listen(LISTEN_PERIOD, || true, || None).await;
         assert_eq!(started.elapsed(), LISTEN_PERIOD);
-        let blocked_listen = listen(|| true, || Some(MemberId(2)));
+        let blocked_listen = listen(LISTEN_PERIOD, || true, || Some(MemberId(2)));
         assert!(
             timeout(BOOTSTRAP_PROBATION_PERIOD, blocked_listen)
                 .await

@@ -27,6 +27,8 @@ pub enum MarkerKind {
     Replaced,
     /// The member that owns the directory has removed it without a quorum.
     Dropped,
+    /// It was restored from a snapshot, and a majority has yet to confirm its data.
+    Unconfirmed,
 }
 
 /// A marker file, which may or may not exist.
@@ -43,6 +45,7 @@ impl<'d> Marker<'d> {
             MarkerKind::Lost => "lost",
             MarkerKind::Replaced => "replaced",
             MarkerKind::Dropped => "dropped",
+            MarkerKind::Unconfirmed => "unconfirmed",
         };
         Marker {
             disk,

@@ -139,6 +139,9 @@ impl ClientState for GatedMember {
             if let Some(reason) = self.gate.blocked_reason() {
                 return Err(format!("members file: {reason}"));
             }
+            if self.gate.unconfirmed_revision().is_some() {
+                return Err("waiting for a majority to confirm the restored data".into());
+            }
             if self.gate.awaits_promotion(&self.member) {
                 return Err("healing: this member does not vote yet".into());
             }

@@ -15,24 +15,18 @@
 //!
 //! Invariant: two histories are reported as matching only after their data has actually been compared.
 
-use std::{
-    cmp::{Reverse, min_by_key},
-    collections::HashSet,
-    hash::{DefaultHasher, Hasher},
-};
+use std::cmp::{Reverse, min_by_key};
 
-use kvstore::{ApplyError, FatalError, KeyValueHash, Reader, pb::etcdserverpb::RangeRequest};
-use prost::Message;
+use kvstore::{
+    FatalError,
+    salvage::{KeyAgreement, KeysAt},
+};
 
 use super::{
     Archive, History,
     join::{Chain, Link},
 };
 use crate::{error::BackupError, info::Info, name::HistoryId};
-
-/// Approximate number of bytes of keys and values that are read at a time.
-const PAGE_BYTES: usize = 4 << 20;
-const PAGE_KEYS: i64 = 10_000;
 
 /// The comparison of two histories of one cluster.
 #[derive(Debug)]
@@ -152,13 +146,13 @@ impl Archive {
     ) -> Result<Vec<Comparison>, BackupError> {
         histories.sort_by_key(|candidate| {
             (
-                candidate.info.cluster_id,
+                candidate.info.lineage(),
                 candidate.history.first_base_index(),
                 candidate.info.began_ms,
             )
         });
         let mut comparisons = Vec::new();
-        for cluster in histories.chunk_by(|a, b| a.info.cluster_id == b.info.cluster_id) {
+        for cluster in histories.chunk_by(|a, b| a.info.lineage() == b.info.lineage()) {
             // The histories seen so far with their last indexes, in descending order of last index.
             let mut earlier_histories: Vec<(HistoryWithInfo<'_>, u64)> = Vec::new();
             for &later in cluster {
@@ -277,63 +271,22 @@ impl Archive {
         }
         let read_keys = |candidate: HistoryWithInfo<'_>, index| {
             let state = self.replay_chain(&vec![(candidate.link(), index)], index, i64::MAX)?;
-            let keys = Keys::read(&state.store.reader(), end.revision);
+            let keys = KeysAt::read(&state.store.reader(), end.revision);
             keys.map_err(|error| BackupError::from(FatalError::Read(error.to_string())))
         };
         let earlier = read_keys(pair.earlier, end.index)?;
         let later = read_keys(pair.later, base.index)?;
-        let hashes = earlier.hash.zip(later.hash);
-        let hashes = hashes.filter(|(a, b)| a.compact_revision == b.compact_revision);
-        let differs = hashes.as_ref().is_some_and(|(a, b)| a.hash != b.hash);
-        Ok(if differs || !later.records.is_subset(&earlier.records) {
-            let difference = format!("the keys differ at revision {}", end.revision);
-            pair.mismatch(end.index, difference)
-        } else if hashes.is_some() {
-            ComparisonResult::SameKeys(end.revision)
-        } else if later.records.is_empty() {
-            ComparisonResult::Unknown(format!(
-                "entry {missing_index} is not in the backup, and every key was changed and compacted between the two histories"
-            ))
-        } else {
-            ComparisonResult::SameUnchangedKeys(later.records.len())
-        })
-    }
-}
-
-/// What a database still knows about its keys at an earlier revision.
-struct Keys {
-    /// The HashKV result at that revision, unless it was compacted.
-    hash: Option<KeyValueHash>,
-    /// A hash of each current key-value record that has not changed since that revision.
-    records: HashSet<u64>,
-}
-
-impl Keys {
-    fn read(reader: &Reader, revision: i64) -> Result<Keys, ApplyError> {
-        let hash = match reader.hash_kv(revision) {
-            Ok((hash, _)) => Some(hash),
-            Err(ApplyError::Compacted) => None,
-            Err(error) => return Err(error),
-        };
-        let mut request = RangeRequest {
-            key: vec![0].into(),
-            range_end: vec![0].into(),
-            limit: PAGE_KEYS,
-            ..RangeRequest::default()
-        };
-        let mut records = HashSet::new();
-        loop {
-            let page = reader.range_page_within(&request, PAGE_BYTES)?.kvs;
-            let Some(last) = page.last() else {
-                return Ok(Keys { hash, records });
-            };
-            request.key = [&last.key[..], &[0]].concat().into();
-            for record in page.iter().filter(|kv| kv.mod_revision <= revision) {
-                let mut hasher = DefaultHasher::new();
-                hasher.write(&record.encode_to_vec());
-                records.insert(hasher.finish());
+        Ok(match earlier.compare(&later) {
+            KeyAgreement::Differ => {
+                let difference = format!("the keys differ at revision {}", end.revision);
+                pair.mismatch(end.index, difference)
             }
-        }
+            KeyAgreement::Same => ComparisonResult::SameKeys(end.revision),
+            KeyAgreement::SameUnchanged(0) => ComparisonResult::Unknown(format!(
+                "entry {missing_index} is not in the backup, and every key was changed and compacted between the two histories"
+            )),
+            KeyAgreement::SameUnchanged(keys) => ComparisonResult::SameUnchangedKeys(keys),
+        })
     }
 }
 

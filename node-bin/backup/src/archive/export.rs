@@ -111,7 +111,7 @@ impl Archive {
     /// may have been idle. The check therefore looks for another history of the same cluster that had already reached
     /// this one's last entry by then and continues past it.
     fn check_not_superseded(&self, history: &History, time_ms: u64) -> Result<(), BackupError> {
-        let cluster_id = self.info(history)?.cluster_id;
+        let lineage = self.info(history)?.lineage();
         let end = history.end().index;
         for other in self.histories()?.iter().rev() {
             if other.id != history.id
@@ -119,7 +119,7 @@ impl Archive {
                 && other.last_index_before(time_ms) >= Some(end)
                 && self
                     .info(other)
-                    .is_ok_and(|other_info| other_info.cluster_id == cluster_id)
+                    .is_ok_and(|other_info| other_info.lineage() == lineage)
             {
                 let history = history.id.to_string();
                 let later = other.id.to_string();

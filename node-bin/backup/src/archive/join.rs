@@ -38,8 +38,8 @@ impl Archive {
         for history in histories.iter().filter(|other| other.id != history.id) {
             match self.info(history) {
                 Ok(other_info)
-                    if (other_info.cluster_id, other_info.member_id)
-                        == (info.cluster_id, info.member_id) =>
+                    if (other_info.lineage(), other_info.member_id)
+                        == (info.lineage(), info.member_id) =>
                 {
                     let rules = other_info.rules;
                     others.push((

@@ -46,13 +46,13 @@ impl Archive {
                 Ok(info) => spans.extend(
                     history
                         .start_index()
-                        .map(|start| (info.cluster_id, start, history)),
+                        .map(|start| (info.lineage(), start, history)),
                 ),
                 Err(error) if error.affects_one_history() || error.is_not_found() => {}
                 Err(error) => return Err(error),
             }
         }
-        spans.sort_by_key(|(cluster_id, start, _)| (*cluster_id, *start));
+        spans.sort_by_key(|(lineage, start, _)| (*lineage, *start));
         for cluster in spans.chunk_by(|a, b| a.0 == b.0) {
             let mut reached_index = cluster[0].1;
             for (_, start, history) in cluster {

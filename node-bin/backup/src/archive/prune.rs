@@ -51,7 +51,7 @@ impl Candidate {
     /// Whether this history supersedes `old`, judging by object names alone. This history must have a base from before
     /// the cutoff time. Otherwise, `old` may still be needed to restore a point after the cutoff.
     fn supersedes(&self, old: &Candidate) -> bool {
-        self.info.cluster_id == old.info.cluster_id
+        self.info.lineage() == old.info.lineage()
             && self.anchor.is_some()
             && self.end.revision >= old.end.revision
     }
@@ -227,14 +227,14 @@ impl Archive {
                 .iter()
                 .any(|removal| removal.history == candidate.history.id)
         };
-        let clusters: BTreeSet<u64> = candidates
+        let clusters: BTreeSet<_> = candidates
             .iter()
             .filter(is_pruned)
-            .map(|candidate| candidate.info.cluster_id)
+            .map(|candidate| candidate.info.lineage())
             .collect();
         let affected = candidates
             .iter()
-            .filter(|candidate| clusters.contains(&candidate.info.cluster_id));
+            .filter(|candidate| clusters.contains(&candidate.info.lineage()));
         let affected =
             affected.map(|Candidate { history, info, .. }| HistoryWithInfo { history, info });
         let mut uncompared = BTreeSet::new();

@@ -46,6 +46,12 @@ pub(super) fn self_healing(cluster: &Cluster, collector: &mut Collector) {
                  member again automatically."))
                 .add_step("Wait, and do not restart any member in the meantime. If this takes several minutes, check its \
                  `/readyz` endpoint and its log for the reason.");
+        } else if now.is_heal_denied {
+            collector
+                .add_member_finding(Warning, member, "could not heal itself")
+                .explain("It has tried its self-healing settings, and cannot act as root on the other members' client ports.")
+                .add_step("Read the reason in its log. Usually, `--self-heal-user-file` or `--self-heal-cert` must name a \
+                 user with the root role.");
         } else if let Some(uptime) = uptime.filter(|_| now.heals > 0.0) {
             collector
                 .add_member_finding(Hint, member, "has healed itself")

@@ -1,10 +1,9 @@
 //! Checks of cluster membership and of each member's reachability and health.
 
-use super::features::add_replacement_steps;
 use crate::{
     cluster::{Cluster, Member},
     finding::{
-        Collector,
+        Collector, Finding,
         Level::{Hint, Problem, Warning},
     },
     limits,
@@ -88,29 +87,55 @@ pub(super) fn reachability(cluster: &Cluster, collector: &mut Collector) {
 }
 
 pub(super) fn split_brain(cluster: &Cluster, collector: &mut Collector) {
+    let revision = |member: &Member| member.value(|now| now.revision);
+    let (separate, connected): (Vec<&Member>, Vec<_>) =
+        (cluster.members.iter()).partition(|member| member.lists_no_peers(cluster));
+    let own = describe_cluster(
+        &list(connected.iter().map(|member| &member.name)),
+        (connected.iter().filter_map(|member| revision(member))).reduce(f64::max),
+    );
+    let explanation = |other: &str, revision| {
+        let other = describe_cluster(other, revision);
+        format!(
+            "There are two clusters: {own}, and {other}. Each may have the only copy of some writes."
+        )
+    };
     collector.for_each_member(cluster, |collector, member| {
         member.listed.as_ref()?;
-        if member.lists_no_peers(cluster) {
-            let context = collector.context;
+        if separate.iter().any(|other| other.id == member.id) {
             let finding = collector
-                .add_member_finding(Problem, member, "has bootstrapped a separate cluster")
-                .explain("Its member list contains none of the other members. This happens when a member starts with \
-                 an empty data directory.")
-                .add_step("Stop it immediately: writes sent to it do not reach the real cluster.");
-            add_replacement_steps(finding, context, member);
-            finding.add_step("Keep the old data directory: it holds the only copy of those writes.");
+                .add_member_finding(Problem, member, "runs as a separate cluster")
+                .explain(explanation(&member.name, revision(member)));
+            add_split_steps(finding);
         }
         Some(())
     });
     for endpoint in &cluster.strangers {
-        collector
+        let revision = collector.context.stranger_revisions.get(endpoint).copied();
+        let finding = collector
             .add_finding(
                 Problem,
                 format!("{endpoint} is not a member of this cluster"),
             )
-            .explain("The server at this endpoint is not in the cluster's member list.")
-            .add_step("Correct the clients' endpoints, or stop that server.");
+            .explain(explanation(endpoint, revision));
+        finding.add_step("If that server is unrelated, remove it from the endpoints.");
+        add_split_steps(finding);
     }
+}
+
+fn describe_cluster(members: &str, revision: Option<f64>) -> String {
+    match revision {
+        Some(revision) => format!("{members} at revision {revision}"),
+        None => format!("{members} at an unknown revision"),
+    }
+}
+
+/// Neither the number of members nor the revision shows which cluster has the data that the operator wants.
+fn add_split_steps(finding: &mut Finding) {
+    finding
+        .add_step("Save a snapshot from each cluster. One of them may have been recovered, restored or started empty, \
+         so compare their keys before you choose.")
+        .add_step("Point all clients at the cluster that you keep, and then replace the other one's members.");
 }
 
 pub(super) fn unhealthy(cluster: &Cluster, collector: &mut Collector) {

@@ -29,21 +29,11 @@ fn add_recovery_steps(finding: &mut Finding, cluster: &Cluster) {
     };
     let name = &best.name;
     finding.add_step(format!(
-        "Only if they are permanently lost: {name} has the most recent reachable data, up to index {}. First save a \
-         snapshot from that member: `etcdctl snapshot save FILE`. Restoring an older backup would lose all later \
-         writes.",
+        "Only if they are permanently lost: {name} has the most recent reachable data, up to index {}. Stop all \
+         members, and run `etcdutl recover --data-dir DIR` on {name}. Add the other members' data directories and your \
+         backups as arguments, because {name} may be missing the latest writes.",
         applied_index(&best)
     ));
-    finding.add_step(match best.is_learner {
-        true => "Then stop all members, move their data directories aside, and restore that file on each member with \
-         a new cluster token.".into(),
-        false => format!(
-            "Then stop all members, and start {name} once with `--force-new-cluster`. Move the other members' old \
-             data aside and add them back."
-        ),
-    });
-    finding.add_step("A surviving member may be missing the latest writes, so keep the other members' disks: `etcdutl \
-     repair` can read them.");
 }
 
 pub(super) fn quorum(cluster: &Cluster, collector: &mut Collector) {
@@ -157,9 +147,8 @@ pub(super) fn leader(cluster: &Cluster, collector: &mut Collector) {
         // it.
         if cluster.unlisted.is_some() {
             finding.add_step(
-                "Only if the quorum is permanently lost: stop all members and copy their data directories. Start the \
-                 member with the highest `etcd_server_proposals_applied_total` once with `--force-new-cluster`. \
-                 Restoring an older backup would lose all later writes.",
+                "Only if the quorum is permanently lost: stop all members, and run `etcdutl recover` on the one with the \
+                 highest `etcd_server_proposals_applied_total`. Restoring an older backup would lose all later writes.",
             );
         }
     }

@@ -12,6 +12,7 @@ use crate::{
     },
     limits,
     reading::Kind,
+    reading::Reading,
     text::{list, percent, size, time},
 };
 
@@ -99,6 +100,35 @@ pub(super) fn corruption(cluster: &Cluster, collector: &mut Collector) {
         },
     );
     compare_hashes(cluster, collector);
+    compare_revisions(cluster, collector);
+}
+
+/// Members that have applied the same entries have the same revision. Hashes miss the difference if one member's data
+/// is an older state of another's, as after a restore from different snapshots.
+fn compare_revisions(cluster: &Cluster, collector: &mut Collector) {
+    // A member does not report both values atomically, so they count only if neither has changed.
+    let position = |reading: &Reading| Some((reading.applied?, reading.revision?));
+    let idle: Vec<_> = (cluster.members.iter())
+        .filter(|member| !member.lists_no_peers(cluster))
+        .filter_map(|member| {
+            let window = member.window()?;
+            let now = position(window.now)?;
+            (position(window.before)? == now).then_some((&member.name, now))
+        })
+        .collect();
+    let is_disputed = |(_, (index, revision)): &&(_, (f64, f64))| {
+        (idle.iter()).any(|(_, other)| other.0 == *index && other.1 != *revision)
+    };
+    let describe = |(name, (index, revision)): &(&String, (f64, f64))| {
+        format!("{name} has revision {revision} at index {index}")
+    };
+    let disputed: Vec<_> = idle.iter().filter(is_disputed).map(describe).collect();
+    if !disputed.is_empty() {
+        collector
+            .add_finding(Problem, "the members have different revisions at the same Raft index")
+            .explain(format!("{}. They were probably restored from different snapshots.", list(disputed)))
+            .add_step("Save a snapshot from each member, then restore all members from the one you trust.");
+    }
 }
 
 fn compare_hashes(cluster: &Cluster, collector: &mut Collector) {
@@ -127,9 +157,15 @@ fn compare_hashes(cluster: &Cluster, collector: &mut Collector) {
         );
     }
     let count_matching = |hash: &Hash| hashes.iter().filter(|(_, other)| other == hash).count();
+    // Learners return no hash.
+    let voter_count = cluster
+        .members
+        .iter()
+        .filter(|member| !member.is_learner)
+        .count();
     let (majority, minority): (Vec<_>, Vec<_>) = hashes
         .iter()
-        .partition(|(_, hash)| 2 * count_matching(hash) > cluster.members.len());
+        .partition(|(_, hash)| 2 * count_matching(hash) > voter_count);
     if count_matching(first) == hashes.len() {
         return;
     }

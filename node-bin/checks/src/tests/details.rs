@@ -146,10 +146,10 @@ pub(super) const CASES: &[(ContextFault, Expected, &str)] = &[
     (|c, _| { make_unreachable(c, 2); (0..2).for_each(|i| link(latest_reading(c, i), "c").is_active = false) },
         &[("reach", Problem, "nc"), ("quorum", Warning, "")], "cannot reach it either"),
     (|c, _| lose_majority(c), &[("reach", Problem, "na"), ("reach", Problem, "nb"), ("quorum", Problem, ""), ("leader", Problem, "")],
-        "start nc once with `--force-new-cluster`"),
+        "run `etcdutl recover --data-dir DIR` on nc"),
     (|c, _| update_all(c, |r| (r.received_bytes, r.has_leader, r.is_leader) = (Some(5.0), Some(false), Some(false))),
         &[("cut-off", Problem, "na"), ("cut-off", Problem, "nb"), ("cut-off", Problem, "nc"), ("quorum", Problem, ""), ("leader", Problem, "")],
-        "!force-new-cluster"),
+        "!etcdutl recover"),
     (|c, _| { make_all_etcd(c); update_member(c, 1, |r| r.slow_watchers = Some(2.0)) }, &[], "may simply be new"),
     (|c, ctx| { make_all_etcd(c); update_member(c, 1, |r| r.slow_watchers = Some(2.0)); set_constant_metrics(ctx, "b", PENDING_EVENTS_METRIC) }, &[("watchers", Warning, "nb")], ""),
 ];

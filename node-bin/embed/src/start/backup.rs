@@ -75,6 +75,10 @@ pub(super) fn observer(sender: &Sender) -> Box<dyn EntryObserver> {
 /// last entry.
 pub(super) fn spawn(sender: Sender, running: &Running) {
     let node = running.member.node.clone();
+    let sender = sender.with_term({
+        let node = node.clone();
+        move || node.status().term
+    });
     let read_index = move || {
         let node = node.clone();
         async move {

@@ -125,6 +125,9 @@ pub(crate) enum LaunchError {
         "the members in --members-file have not confirmed that this data directory belongs to their cluster"
     )]
     Unconfirmed(DataState),
+    /// `--force-new-cluster` is set, but the member must start without it.
+    #[error("--force-new-cluster is set, but the cluster has a quorum")]
+    QuorumExists,
     /// The membership mode rejects the data, or cannot read its own files.
     #[error(transparent)]
     Lifecycle(HealError),

@@ -15,12 +15,15 @@ pub(crate) struct LaunchOptions {
     pub gate: Arc<ReadinessGate>,
     pub early_probes: EarlyProbes,
     pub port_zero: PortZero,
+    /// Whether an empty or restored member waits for a majority. An embedded one must not, because its caller may start the
+    /// members one after another.
+    pub awaits_majority: bool,
 }
 
 /// Whether the metrics URLs respond before the member is running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EarlyProbes {
-    /// Requests wait until the member is running, as in etcd.
+    /// Requests wait until the member is running, as in etcd, unless it has to ask its peers first.
     Wait,
     /// `/livez` succeeds, and the readiness probes fail.
     Respond,
@@ -48,6 +51,7 @@ impl LaunchOptions {
             gate: ReadinessGate::open(auto_promote).into(),
             early_probes: EarlyProbes::Wait,
             port_zero: PortZero::Keep,
+            awaits_majority: false,
         }
     }
 }

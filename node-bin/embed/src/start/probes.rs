@@ -1,4 +1,4 @@
-//! Responds to health probes while a member opens its database.
+//! Responds to health probes while a member waits for its peers, or opens its database.
 //!
 //! A kubelet stops its startup probe after the first success. If this process has responded to probes before, only the
 //! liveness probe remains, whose timeout is too short for opening a large database.
@@ -8,6 +8,7 @@ use std::{future::pending, io, os::fd::AsFd, sync::Arc};
 use node_api::healing_probes::serve_status;
 use node_config::Config;
 use node_host::listen::{ClientListener, ListeningSocket};
+use node_member_core::bootstrap::peer_check::PeerCheck;
 use node_telemetry::metrics::Metrics;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -20,28 +21,36 @@ pub(super) fn serve(
     config: &Config,
     ports: &Ports,
     metrics: &Metrics,
+    check: Arc<PeerCheck>,
 ) -> impl Future<Output = !> + use<> {
     let stop = CancellationToken::new();
-    let server = (early_probes == EarlyProbes::Respond).then(|| {
-        let listeners = ports.listeners.metrics.iter().filter_map(|listener| {
-            try_clone_listener(listener).unwrap_or_else(|error| {
-                tracing::warn!(%error, "cannot answer probes until the member has started");
-                None
-            })
-        });
-        serve_status(
-            listeners.collect(),
-            (config, ports.client_tls.clone()),
-            Arc::new(|| "starting: opening the WAL and the database".into()),
-            metrics.clone(),
-            stop.clone(),
-        )
+    let asker = check.clone();
+    let listeners = ports.listeners.metrics.iter().filter_map(|listener| {
+        try_clone_listener(listener).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot answer probes until the member has started");
+            None
+        })
     });
+    let status = move || {
+        let reason = check.wait_reason();
+        let reason = reason
+            .as_deref()
+            .unwrap_or("opening the WAL and the database");
+        format!("starting: {reason}")
+    };
+    let server = serve_status(
+        listeners.collect(),
+        (config, ports.client_tls.clone()),
+        Arc::new(status),
+        metrics.clone(),
+        stop.clone(),
+    );
     async move {
         let _stop = stop.drop_guard();
-        if let Some(server) = server {
-            server.await;
+        if early_probes == EarlyProbes::Wait {
+            asker.wait_for_question().await;
         }
+        server.await;
         pending().await
     }
 }

@@ -3,7 +3,11 @@
 use std::sync::Arc;
 
 use node_api::{client_urls::ClientUrls, local_client::LocalClient};
-use node_member_core::{bootstrap::lost_data, readiness::ReadinessGate, server::RunningMember};
+use node_member_core::{
+    bootstrap::{dropped_members, lost_data},
+    readiness::ReadinessGate,
+    server::RunningMember,
+};
 use node_telemetry::metrics::Metrics;
 use node_upkeep::{bootstrap_guard, tasks::ShutdownReason};
 use raft_node::{FatalError, MemberId};
@@ -97,8 +101,14 @@ pub(super) async fn failure_or_removal(
         }
         error = member.transport.critical_error() => {
             tracing::warn!(%error, "a peer reports that this member was removed from the cluster");
-            member.node.finish_removal().await;
-            return ShutdownReason::Removed;
+            let dropper = dropped_members::find_dropper(&member.peers, member.ids, member.reader.members());
+            let (dropper, ()) = tokio::join!(dropper, member.node.finish_removal());
+            let Some(dropper) = dropper else {
+                return ShutdownReason::Removed;
+            };
+            let reason = dropped_members::reason(dropper);
+            let error = lost_data::fence_dropped(&member.config, member.id(), reason).await;
+            return ShutdownReason::Fatal(error.to_string());
         }
     };
     let lost_error = if startup_state.is_restored {

@@ -4,25 +4,32 @@
 
 use std::{sync::Arc, time::Instant};
 
-use kvstore::{Store, Stored};
+use kvstore::{Store, Stored, membership::Member};
 use node_config::{Config, discovery::Discovery, features, url};
+use node_lifecycle::MembershipMode;
 use node_member_core::{
     bootstrap::{
         boot::{self, Boot, BootError},
         lost_data,
+        peer_check::{PeerCheck, StartKind},
         plan::BootPlan,
     },
+    peer_port::PeerSecurity,
     peers::peer_client::PeerClient,
 };
 use node_telemetry::{log::starting, metrics::SharedRecorder};
-use node_upkeep::{corruption, tasks::ShutdownReason, versions};
-use raft_node::{DurableLog, DurableLogError, wal::Metadata};
+use node_upkeep::{corruption, restore_check, tasks::ShutdownReason, versions};
+use raft_node::{
+    DurableLog, DurableLogError,
+    disk::RealDisk,
+    wal::{Metadata, salvage},
+};
 use tokio::sync::watch;
 use transport_core::{MemberId, handshake::Version};
 use transport_http::client::Client;
 
 use super::{
-    LaunchError, LaunchOptions, StartError, ports::Ports, running::StartupState, settings, store,
+    LaunchError, LaunchOptions, StartError, running::StartupState, settings, store, takeover,
     version,
 };
 
@@ -50,6 +57,8 @@ pub(super) struct Recovered {
 struct CheckedFiles {
     log: DurableLog,
     stored: Stored,
+    /// This member's record after all entries, including uncommitted ones.
+    final_record: Option<Member>,
     startup_state: StartupState,
 }
 
@@ -57,21 +66,23 @@ impl Storage {
     pub(super) async fn recover(
         config: Arc<Config>,
         recorder: &SharedRecorder,
-        ports: &Ports,
+        security: &PeerSecurity,
         options: &LaunchOptions,
+        check: &PeerCheck,
     ) -> Result<Storage, LaunchError> {
-        let client = Client::with_connector(ports.security.connector(), config.peer_dial_timeout());
+        let client = Client::with_connector(security.connector(), config.peer_dial_timeout());
         let peers = PeerClient::new(client.clone(), None);
         let Boot {
             log,
             restarted,
             remotes,
-        } = open_log(&config, recorder, &options.plan, &peers).await?;
+        } = open_log(&config, recorder, options, &peers, check).await?;
         let ids = log.metadata();
 
         let open_started = Instant::now();
-        let checked_files = check_files(&config, log, options).await?;
+        let checked_files = check_files(&config, log, restarted, options, check).await?;
         let startup_state = checked_files.startup_state;
+        let has_restored_log = is_restored(&checked_files.log);
         let shutdown_reason = Arc::new(watch::Sender::new(None));
         let (log, store) = open_store(
             &config,
@@ -82,6 +93,9 @@ impl Storage {
         )
         .await?;
         let reader = store.reader();
+        let restored_at = has_restored_log.then(|| reader.revision());
+        let unconfirmed = unconfirmed_revision(&config, ids.node_id, restored_at).await?;
+        options.gate.set_unconfirmed_revision(unconfirmed);
         let config =
             version::match_cluster_version(config, reader.cluster_version(), &peers, &remotes)
                 .await;
@@ -135,13 +149,22 @@ impl Storage {
 
 /// Opens the WAL. If there is none, creates one by bootstrapping or joining a cluster.
 async fn open_log(
-    config: &Config,
+    config: &Arc<Config>,
     recorder: &SharedRecorder,
-    plan: &BootPlan,
+    options: &LaunchOptions,
     peers: &PeerClient,
+    check: &PeerCheck,
 ) -> Result<Boot, StartError> {
+    let plan = &options.plan;
     let log_options = settings::log_options(config, recorder.clone());
+    if takeover::install_recovery(config, &log_options, check).await? {
+        options.gate.set_recovered();
+    }
     let is_initialized = DurableLog::exists(&log_options)?;
+    let wal_dir = config.wal_dir();
+    if let Ok(Some(ids)) = boot::blocking(move || salvage::owner(&RealDisk, &wal_dir)).await? {
+        check.announce_restart(ids);
+    }
     if let Some(Discovery::Unusable(flag, reason)) = config.discovery
         && !is_initialized
         && *plan == BootPlan::FromFlags
@@ -150,15 +173,37 @@ async fn open_log(
     }
     starting::starting(config, is_initialized);
     store::check_log(config, plan, &log_options)?;
-    let boot = boot::boot_with(config, plan, &log_options, peers).await;
+    // The other modes bootstrap only after all initial members have reported that they are empty.
+    let is_static = matches!(options.mode, MembershipMode::Static);
+    let check = (options.awaits_majority && is_static).then_some(check);
+    let boot = boot::boot_with(config, plan, &log_options, peers, check).await;
     boot.map_err(StartError::from_boot_error)
+}
+
+/// Whether the log is as a restore has written it. No leader has term 1.
+fn is_restored(log: &DurableLog) -> bool {
+    log.snapshot().is_some() && log.term(log.last_index()) == Some(1)
+}
+
+async fn unconfirmed_revision(
+    config: &Arc<Config>,
+    id: MemberId,
+    restored_at: Option<i64>,
+) -> Result<Option<i64>, BootError> {
+    let path = config.member_dir().display().to_string();
+    let config = config.clone();
+    let result =
+        boot::blocking(move || restore_check::unconfirmed_revision(&config, id, restored_at));
+    (result.await?).map_err(|source| BootError::Directory { path, source })
 }
 
 /// Checks that the database fits the WAL, and that both still belong to this member's cluster.
 async fn check_files(
     config: &Arc<Config>,
     log: DurableLog,
+    restarted: bool,
     options: &LaunchOptions,
+    check: &PeerCheck,
 ) -> Result<CheckedFiles, LaunchError> {
     let id = log.metadata().node_id;
     let check_marker = || {
@@ -183,6 +228,14 @@ async fn check_files(
             .has_unapplied_requests(log.entries().get(1..).unwrap_or_default()),
         is_restored: stored.is_restored(),
     };
+    let ids = log.metadata();
+    let members = stored_member.members.clone();
+    let final_record = (stored_member.final_members.iter())
+        .find(|member| member.id == id)
+        .cloned();
+    if config.force_new_cluster && restarted {
+        takeover::check_forced_start(config, check, ids, &members, &stored_member.removed).await?;
+    }
     let unconfirmed = options
         .mode
         .check_stored(config, &options.plan, stored_member);
@@ -192,10 +245,14 @@ async fn check_files(
     // A forced start removes the marker, so it must have passed the other checks first.
     if config.force_new_cluster {
         check_marker()?;
+    } else if is_restored(&log) && options.awaits_majority {
+        let first_start = check.before_first_start(StartKind::Restored, ids, &members);
+        first_start.await.map_err(BootError::from)?;
     }
     Ok(CheckedFiles {
         log,
         stored,
+        final_record,
         startup_state,
     })
 }
@@ -212,17 +269,16 @@ async fn open_store(
     let recorder = recorder.clone();
     let shutdown_reason = shutdown_reason.clone();
     let CheckedFiles {
-        mut log, stored, ..
+        mut log,
+        stored,
+        final_record,
+        ..
     } = checked_files;
     boot::blocking(move || {
-        let store = store::open(
-            &config,
-            &mut log,
-            stored,
-            restarted,
-            recorder,
-            shutdown_reason,
-        )?;
+        let mut store = store::open(&config, &log, stored, recorder, shutdown_reason)?;
+        if config.force_new_cluster && restarted {
+            store::force_new_cluster(&config, &mut log, &mut store, final_record)?;
+        }
         Ok((log, store))
     })
     .await?

@@ -11,6 +11,7 @@ use kvstore::{
     backend::BackendError,
     bolt::{disk::DatabaseFile, salvage::SalvageFile},
     convert_store,
+    membership::Member,
     quota::Quota,
     salvage::ApplyRules,
     version::detect_downgrade,
@@ -38,9 +39,8 @@ const HASHED_BYTES_MAX: u64 = 256 << 20;
 /// row once.
 pub(super) fn open(
     config: &Config,
-    log: &mut DurableLog,
+    log: &DurableLog,
     stored: Stored,
-    restarted: bool,
     recorder: SharedRecorder,
     shutdown_reason: Arc<watch::Sender<Option<ShutdownReason>>>,
 ) -> Result<Store, StartError> {
@@ -66,9 +66,6 @@ pub(super) fn open(
     store.correct_membership(log.snapshot(), log.entries())?;
     if let Some(term) = log.term(store.applied().0) {
         store.correct_term(term)?;
-    }
-    if config.force_new_cluster && restarted {
-        force_new_cluster(config, log, &mut store)?;
     }
     Ok(store)
 }
@@ -150,10 +147,14 @@ fn database_to_install(
 }
 
 /// Makes this member the only one of its cluster, whether it is a voter, a learner or a removed member.
-fn force_new_cluster(
+/// `final_record` is its record after all entries.
+///
+/// Uncommitted entries are kept. The leader acknowledges a write before its followers, or its own disk, learn of the commit.
+pub(super) fn force_new_cluster(
     config: &Config,
     log: &mut DurableLog,
     store: &mut Store,
+    final_record: Option<Member>,
 ) -> Result<(), StartError> {
     let id = log.metadata().node_id;
     let catch_up = |store: &mut Store, log: &DurableLog| {
@@ -167,15 +168,13 @@ fn force_new_cluster(
     if let Some((database, metadata)) = database_to_install(config, log, store.applied().0)? {
         store.install_prepared(&database, &metadata)?;
     }
-    // The last entries may add, promote or remove this member.
+    // After an interruption, the store applies the entries of the earlier attempt here.
     let mut is_readmitted = catch_up(store, log)?;
-    if config.has_members_file()
-        && let Err(error) = dropped_members::record(config, id, &store.reader().members())
-    {
+    let others = store.reader().members().into_iter().map(|member| member.id);
+    if let Err(error) = dropped_members::record(config, others.filter(|other| *other != id)) {
         tracing::warn!(%error, "failed to record the removed members; do not start them on their old data");
     }
-    let stored_member = store.reader().member(id);
-    boot::force_new_cluster(config, log, store.applied().0, stored_member.as_ref())?;
+    boot::force_new_cluster(config, log, log.last_index(), final_record.as_ref())?;
     is_readmitted |= catch_up(store, log)?;
     if let Some(snapshot) = store.snapshot().filter(|_| is_readmitted) {
         log.reset_to_snapshot(snapshot)?;

@@ -21,6 +21,7 @@ pub mod bootstrap {
     pub mod history;
     pub mod join;
     pub mod lost_data;
+    pub mod peer_check;
     pub mod plan;
     pub mod publish;
     pub mod registry;

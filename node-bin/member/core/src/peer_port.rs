@@ -3,18 +3,22 @@
 //! Invariant: a URL is served with TLS if and only if its scheme ends in `s`, and such a URL is never dialled in
 //! plaintext.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::{Method, Request, Response, StatusCode};
+use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
+use http_body::Body;
 use kvstore::membership::Member;
 use node_admission::offload::joined;
 use node_config::{Audience, Config};
 use node_go::http::error;
 use node_host::{listen::PeerListener, tls};
 use node_telemetry::metrics::SharedRecorder;
-use tokio::runtime::Handle;
+use tokio::{
+    runtime::Handle,
+    time::{sleep, timeout},
+};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_core::{ClusterId, MemberId};
 use transport_http::{
@@ -26,14 +30,24 @@ use transport_http::{
 
 use super::{
     backend::{bare_token, try_identify},
+    bootstrap::{
+        dropped_members,
+        peer_check::{ANNOUNCEMENT_HEADER, Announcement, StartKind},
+    },
     error::{MemberError, Result},
     peers::{
-        endpoints::{self, PeerState},
+        endpoints::{self, DROPPED_PATH, PeerState},
         hash::{HashHeader, HashKv},
         versions::Versions,
     },
     server::RunningMember,
 };
+
+/// How long a request for the members waits for the replay. A peer gives up after a little more than a second.
+const REPLAY_WAIT: Duration = Duration::from_millis(900);
+const REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A handler for additional peer endpoints, provided by a higher-level crate. It is called with a method and a path,
 /// and returns the response if it handles that path.
@@ -88,6 +102,7 @@ impl PeerSecurity {
         stop: &CancellationToken,
     ) {
         let urls = &member.config.listen_peer_urls;
+        let committed_at_start = member.node.status().committed;
         for (listener, url) in listeners.into_iter().zip(urls) {
             let serving_member = member.clone();
             let client_runtime = Handle::current();
@@ -104,7 +119,7 @@ impl PeerSecurity {
                 let respond = async move {
                     match extra_response {
                         Some(respond) => respond.await,
-                        None => endpoints::handle(&*member, request).await,
+                        None => handle(&member, committed_at_start, request).await,
                     }
                 };
                 async move {
@@ -131,6 +146,41 @@ impl PeerSecurity {
             }
         }
     }
+}
+
+/// Handles the requests on which the safety of a starting peer depends, and passes on all others.
+async fn handle<B: Body<Error: Into<BoxError>>>(
+    member: &RunningMember,
+    committed_at_start: u64,
+    request: Request<B>,
+) -> Response<Bytes> {
+    let path = request.uri().path();
+    let asker = path.strip_prefix(DROPPED_PATH);
+    if let Some(id) = asker.and_then(|id| id.parse().ok())
+        && member.reader.is_removed(id)
+        && dropped_members::has_dropped(&member.config, id).await
+    {
+        return endpoints::with_cluster_id(member.ids.cluster_id, Response::default());
+    }
+    // Until the WAL has been replayed, the list may not show that a wiped member has run before.
+    let replay = async {
+        while path == "/members" && member.node.status().applied < committed_at_start {
+            sleep(REPLAY_POLL_INTERVAL).await;
+        }
+    };
+    if timeout(REPLAY_WAIT, replay).await.is_err() {
+        let reason = "this member is still replaying its WAL";
+        let mut response = error(StatusCode::SERVICE_UNAVAILABLE, reason);
+        let announcement = Announcement {
+            kind: StartKind::Replaying,
+            ids: member.ids,
+        };
+        let value = HeaderValue::try_from(announcement.to_string());
+        let name = HeaderName::from_static(ANNOUNCEMENT_HEADER);
+        (response.headers_mut()).extend(value.map(|value| (name, value)));
+        return response;
+    }
+    endpoints::handle(member, request).await
 }
 
 impl PeerState for RunningMember {

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::server::RunningMember;
@@ -25,6 +26,8 @@ pub struct ReadinessGate {
     has_opened_early: AtomicBool,
     may_be_outdated: AtomicBool,
     has_bootstrapped: AtomicBool,
+    has_recovered: AtomicBool,
+    unconfirmed_revision: Mutex<Option<i64>>,
     /// Whether the member is ready only once it is a voter.
     pub requires_promotion: bool,
 }
@@ -110,9 +113,29 @@ impl ReadinessGate {
         self.has_bootstrapped.store(true, SeqCst);
     }
 
+    /// Records that this start has installed the result of `etcdutl recover`.
+    pub fn set_recovered(&self) {
+        self.has_recovered.store(true, SeqCst);
+    }
+
+    /// Whether the operator has just chosen this member's data, which is therefore not outdated.
+    pub fn has_recovered(&self) -> bool {
+        self.has_recovered.load(SeqCst)
+    }
+
     /// Whether the member started empty, and must check that its peers did too.
     pub fn has_bootstrapped(&self) -> bool {
         self.has_bootstrapped.load(SeqCst)
+    }
+
+    /// Records the revision of the snapshot from which the member was restored, or `None` once its data is confirmed.
+    pub fn set_unconfirmed_revision(&self, revision: Option<i64>) {
+        *self.unconfirmed_revision.lock() = revision;
+    }
+
+    /// The revision at which the member was restored, as long as no majority has confirmed its data.
+    pub fn unconfirmed_revision(&self) -> Option<i64> {
+        *self.unconfirmed_revision.lock()
     }
 
     /// Whether the member is a learner that has yet to be promoted. Until it is, no other member should be taken down.

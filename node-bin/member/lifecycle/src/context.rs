@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use node_config::{Config, healing::HealingConfig};
-use node_member_core::bootstrap::lost_data;
+use node_member_core::bootstrap::{dropped_members, lost_data};
 use node_telemetry::metrics::{SharedRecorder, chores::HealMetrics};
 use parking_lot::Mutex;
 use raft_node::wal::Metadata;
@@ -81,11 +81,8 @@ impl Context {
     /// revive the old cluster while the forced one is down.
     pub(super) async fn fence_if_dropped(&self, id: MemberId, error: &HealError) {
         if let HealError::Dropped(dropped_by) = error {
-            let reason = format!(
-                "member {dropped_by} has removed this member with --force-new-cluster, and may be missing writes that this \
-                 member has"
-            );
-            lost_data::fence(&self.config, id, reason).await;
+            let reason = dropped_members::reason(*dropped_by);
+            lost_data::fence_dropped(&self.config, id, reason).await;
         }
     }
 

@@ -3,7 +3,7 @@
 use std::{io, path::PathBuf, time::Duration};
 
 use node_go::duration;
-use node_member_core::bootstrap::{boot::BootError, lost_data::LostData};
+use node_member_core::bootstrap::{boot::BootError, dropped_members, lost_data::LostData};
 use transport_core::{ClusterId, MemberId};
 use transport_http::tls::TlsError;
 
@@ -109,19 +109,12 @@ pub enum HealError {
     Superseded(MemberId),
     /// Another member has removed this one without a quorum.
     #[error(
-        "member {0} has removed this member with --force-new-cluster, and may be missing writes that this member \
-         has. To rejoin without those writes, move its data and WAL directories aside and start again; see \"Quorum \
-         loss\" in the manual"
+        "{}. To rejoin without those writes, move its data and WAL directories aside and start again; see \"Quorum \
+         loss\" in the manual",
+        dropped_members::reason(*.0)
     )]
     #[doc(hidden)]
     Dropped(MemberId),
-    /// `--force-new-cluster` was set while another listed member was running.
-    #[error(
-        "--force-new-cluster would split the cluster, because the listed member at {0} is running. Stop all other \
-         members first, and set the flag on only one"
-    )]
-    #[doc(hidden)]
-    OthersRunning(String),
     /// The stored peer URLs differ from the advertised ones, and no other member is listed that could confirm them.
     #[error("{0}")]
     #[doc(hidden)]

@@ -33,7 +33,8 @@ pub use self::compat::{Healer, outvoted};
 pub use self::{
     data::{Cause, DataState, Finding},
     error::HealError,
-    members_file::{Interruption, MembersFile, check_forced_start},
+    listener::announce,
+    members_file::{Interruption, MembersFile, listed_urls},
     mode::{MembershipMode, check_no_unfinished_healing},
     restore::RestoreSnapshot,
     self_healing::SelfHealing,

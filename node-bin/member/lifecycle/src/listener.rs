@@ -4,14 +4,18 @@
 //! ID they expect at this address, and their own URLs. Such a request suggests which members to query, and shows that
 //! the expected member's peer URL leads to this process. It does not prove anyone's identity.
 
-use std::{collections::BTreeMap, future::pending, time::Duration};
+use std::{collections::BTreeMap, future::pending, io, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, StreamExt, future::join_all, stream};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use node_config::Url;
 use node_host::listen::PeerListener;
-use node_member_core::peers::endpoints::{CLUSTER_ID, NODE_BIN_PATH, REPORT_PATH};
+use node_member_core::{
+    bootstrap::peer_check::{ANNOUNCEMENT_HEADER, Announcement, PeerCheck, StartKind},
+    peers::endpoints::{CLUSTER_ID, NODE_BIN_PATH, REPORT_PATH},
+};
 use parking_lot::Mutex;
+use raft_node::wal::Metadata;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     time::{Instant, sleep, timeout},
@@ -29,12 +33,17 @@ pub(super) const LISTEN_DURATION: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a request is remembered.
 const REQUEST_TTL: Duration = Duration::from_secs(5);
+/// A restart that takes longer than this is announced.
+const QUICK_RESTART: Duration = Duration::from_millis(500);
 /// Delay after a failed accept.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Limits on the size of a request head, on concurrent connections, and on the number of remembered peers.
 const HEAD_BYTES_MAX: usize = 8 << 10;
 const CONNECTIONS_MAX: usize = 64;
 const PEERS_MAX: usize = 32;
+/// How many URLs of each caller are reported to the check of the peers, and how often.
+const URLS_MAX: usize = 4;
+const CALLER_REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A stream request from another member.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,6 +60,7 @@ pub(super) struct PassiveListener {
     requests: Mutex<BTreeMap<StreamRequest, Instant>>,
     bootstrap_offer: Mutex<Option<ClusterId>>,
     is_empty: Mutex<bool>,
+    announcement: Mutex<Option<Announcement>>,
     report: Mutex<Option<Vec<u8>>>,
     /// The last cluster whose member has asked for the report, and when.
     last_report_request: Mutex<Option<(ClusterId, Instant)>>,
@@ -87,7 +97,7 @@ impl PassiveListener {
     /// Records incoming requests until the future is dropped. Each listener corresponds to the URL at the same index.
     pub(super) async fn listen(
         &self,
-        listeners: Vec<PeerListener>,
+        listeners: Vec<impl Acceptor>,
         urls: &[Url],
         tls: Option<Tls>,
     ) -> ! {
@@ -141,6 +151,17 @@ impl PassiveListener {
         }
         let is_empty_probe = head.starts_with(format!("GET {NODE_BIN_PATH} ").as_bytes());
         let bootstrap_offer = *self.bootstrap_offer.lock();
+        // A self-healing member that offers to bootstrap has no ID yet.
+        let announcement = self
+            .announcement
+            .lock()
+            .or(bootstrap_offer.map(|cluster_id| Announcement {
+                kind: StartKind::Empty,
+                ids: Metadata {
+                    node_id: MemberId::default(),
+                    cluster_id,
+                },
+            }));
         if let Some(id) = bootstrap_offer.filter(|_| is_empty_probe) {
             let response = format!(
                 "HTTP/1.1 204 No Content\r\n{CLUSTER_ID}: {id}\r\nConnection: close\r\n\r\n"
@@ -150,6 +171,16 @@ impl PassiveListener {
         } else if is_empty_probe && *self.is_empty.lock() {
             let response =
                 "HTTP/1.1 409 Conflict\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+            io.write_all(response.as_bytes()).await.ok()?;
+            io.shutdown().await.ok()?;
+        } else if let Some(announcement) =
+            announcement.filter(|_| head.starts_with(b"GET /members "))
+        {
+            // etcd believes the first member list that it gets, so there must be none.
+            let response = format!(
+                "HTTP/1.1 503 Service Unavailable\r\n{ANNOUNCEMENT_HEADER}: {announcement}\r\nContent-Length: 0\r\n\
+                 Connection: close\r\n\r\n"
+            );
             io.write_all(response.as_bytes()).await.ok()?;
             io.shutdown().await.ok()?;
         } else if head.starts_with(format!("GET {REPORT_PATH}").as_bytes()) {
@@ -168,6 +199,63 @@ impl PassiveListener {
             io.shutdown().await.ok()?;
         }
         Some(head)
+    }
+}
+
+/// Runs `work`. As soon as `check` announces a start, the peer port serves that announcement until `work` ends.
+pub async fn announce<T>(
+    check: &PeerCheck,
+    listeners: &mut Vec<PeerListener>,
+    (urls, tls): (&[Url], Option<Tls>),
+    work: impl Future<Output = T>,
+) -> T {
+    let lent: Vec<_> = (listeners.drain(..))
+        .map(|listener| LentListener(Arc::new(listener.into())))
+        .collect();
+    let serve = async {
+        let listener = PassiveListener::default();
+        let mut announcements = check.announcement();
+        let _ = announcements.wait_for(Option::is_some).await;
+        // After a quick restart, it is better that the peers' connections have waited in the backlog.
+        let _ = timeout(QUICK_RESTART, check.wait_for_question()).await;
+        let exchange = async {
+            loop {
+                let own = *announcements.borrow_and_update();
+                *listener.announcement.lock() = own;
+                let empty = own.filter(|own| own.kind == StartKind::Empty);
+                listener.offer_bootstrap(empty.map(|empty| empty.ids.cluster_id));
+                let own_ids = own.map(|own| (own.ids.cluster_id, own.ids.node_id));
+                let requests = listener.recent_requests().into_iter();
+                let callers =
+                    requests.filter(|request| Some((request.cluster, request.to)) == own_ids);
+                let urls = callers.flat_map(|request| request.urls.into_iter().take(URLS_MAX));
+                check.set_callers(urls.collect());
+                let _ = timeout(CALLER_REPORT_INTERVAL, announcements.changed()).await;
+            }
+        };
+        tokio::join!(biased; exchange, listener.listen(lent.clone(), urls, tls)).1
+    };
+    let output = tokio::select! {
+        biased;
+        output = work => output,
+        never = serve => match never {},
+    };
+    let returned = lent.into_iter().filter_map(|lent| Arc::into_inner(lent.0));
+    listeners.extend(returned.map(tokio::sync::Mutex::into_inner));
+    output
+}
+
+/// A listener that outlives the acceptor that wraps it.
+#[derive(Clone)]
+struct LentListener(Arc<tokio::sync::Mutex<PeerListener>>);
+
+impl Acceptor for LentListener {
+    async fn accept(&mut self, user_timeout: Duration) -> io::Result<Accepted> {
+        self.0.lock().await.accept(user_timeout).await
+    }
+
+    async fn accept_to_wrap(&mut self, user_timeout: Duration) -> io::Result<Accepted> {
+        self.0.lock().await.accept_to_wrap(user_timeout).await
     }
 }
 

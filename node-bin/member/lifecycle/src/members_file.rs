@@ -39,7 +39,7 @@ use parking_lot::Mutex;
 use raft_node::wal::Metadata;
 use tokio::time::sleep;
 
-pub use self::forced_start::check_forced_start;
+pub use self::forced_start::listed_urls;
 use self::reconcile::Reconciler;
 pub(super) use self::{forced_start::accept_forced_data, observer::Observer};
 use super::{

@@ -189,7 +189,11 @@ impl MembershipMode {
         }
         match self {
             MembershipMode::Static => {}
-            MembershipMode::SelfHealing(mode) => mode.complete(member).await?,
+            MembershipMode::SelfHealing(mode) => {
+                node_telemetry::metrics::chores::set_heal_denied(&recorder, false);
+                mode.complete(member).await?;
+                mode.check_access(member, &recorder).await;
+            }
             MembershipMode::MembersFile(mode) => {
                 return mode.supervise(member, gate, recorder).await;
             }

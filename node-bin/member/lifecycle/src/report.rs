@@ -52,8 +52,6 @@ pub(super) enum State {
     Empty(BootstrapTerms),
     /// The process has no usable data, and asks to be added in place of any member that has its URLs.
     Joining(JoinRequest),
-    /// The process is about to start with `--force-new-cluster`.
-    Forcing,
     Running(MemberState),
 }
 

@@ -17,6 +17,7 @@ use std::time::Duration;
 use kvstore::pb::etcdserverpb::MemberPromoteRequest;
 use node_go::duration;
 use node_member_core::{backend::ServerBackend, server::RunningMember};
+use node_telemetry::metrics::{SharedRecorder, chores};
 use tokio::time::sleep;
 
 pub(super) use self::observer::Observer;
@@ -28,6 +29,11 @@ use super::{
     error::HealError,
     learner,
 };
+
+/// Number of failed attempts after which the settings count as wrong. A peer that has just started opens its client port late.
+const ACCESS_ATTEMPTS: u32 = 5;
+const ACCESS_RETRY_DELAY: Duration = Duration::from_secs(1);
+const ACCESS_RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The state of `--self-heal` that outlives the members that run in this process.
 pub struct SelfHealing {
@@ -46,6 +52,40 @@ impl SelfHealing {
                 dir.run_blocking(DataDir::finish).await
             }
             None => Ok(()),
+        }
+    }
+
+    /// Tries the settings with which this member would heal, until they work. Otherwise, a mistake in them would show only
+    /// after a disk is lost.
+    pub(super) async fn check_access(&self, member: &RunningMember, recorder: &SharedRecorder) {
+        let client = ClusterClient::new(&self.cx, self.cx.network.clone());
+        let mut failures = 0;
+        loop {
+            let pause = if failures < ACCESS_ATTEMPTS {
+                ACCESS_RETRY_DELAY
+            } else {
+                ACCESS_RECHECK_INTERVAL
+            };
+            sleep(pause).await;
+            // Without a quorum or a peer, a failure says nothing about the settings.
+            let mut peers = member.started_peers();
+            peers.retain(|peer| !peer.is_learner && member.is_in_contact_with(peer.id));
+            if peers.is_empty() || member.try_wait_linearizable().await.is_err() {
+                continue;
+            }
+            let view = client.fetch_view(member.ids.cluster_id, peers).await;
+            let Err(error) = client.check_root(&view).await else {
+                return chores::set_heal_denied(recorder, false);
+            };
+            failures += 1;
+            if failures == ACCESS_ATTEMPTS {
+                chores::set_heal_denied(recorder, true);
+                let error = view.error.map_or(error.to_string(), |error| error.message);
+                tracing::warn!(
+                    error,
+                    "self-healing cannot work with the current settings, so this member could not replace itself if it lost its data"
+                );
+            }
         }
     }
 

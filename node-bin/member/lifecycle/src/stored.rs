@@ -2,9 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use kvstore::{backend::Batch, membership::Membership};
+use kvstore::{
+    backend::Batch,
+    membership::{Member, Membership},
+};
 use raft_node::{DurableLog, wal::Metadata};
-use transport_core::raftpb::{EntryType, decode_conf_change};
+use transport_core::{
+    MemberId,
+    raftpb::{Entry, EntryType, decode_conf_change},
+};
 
 /// A member according to its database and its committed WAL entries.
 #[derive(Clone, Debug)]
@@ -17,6 +23,12 @@ pub struct StoredMember {
     pub(super) membership_index: u64,
     /// The peer URLs of all members of its cluster.
     pub(super) member_urls: BTreeSet<String>,
+    /// The members after the committed entries.
+    pub members: Vec<Member>,
+    /// The members that these entries have removed.
+    pub removed: Vec<MemberId>,
+    /// The members after all entries, which is how a forced start finds them.
+    pub final_members: Vec<Member>,
 }
 
 impl StoredMember {
@@ -32,15 +44,23 @@ impl StoredMember {
             |membership: &Membership| Some(membership.member(ids.node_id)?.peer_urls.clone());
         let (mut peer_urls, is_removed) =
             (local_urls(&membership), membership.is_removed(ids.node_id));
-        for entry in log.committed_entries(applied) {
-            if entry.index > applied
+        let apply = |membership: &mut Membership, entry: &Entry| {
+            entry.index > applied
                 && entry.kind() == Some(EntryType::ConfChange)
-                && let Ok(change) = decode_conf_change(entry.data.clone())
-                && membership.validate(&change, max_learners).is_ok()
-                && membership.apply(&change, &mut Batch::default()).is_ok()
-            {
+                && decode_conf_change(entry.data.clone()).is_ok_and(|change| {
+                    membership.validate(&change, max_learners).is_ok()
+                        && membership.apply(&change, &mut Batch::default()).is_ok()
+                })
+        };
+        let committed = log.committed_entries(applied);
+        for entry in committed {
+            if apply(&mut membership, entry) {
                 peer_urls = local_urls(&membership).or(peer_urls);
             }
+        }
+        let mut final_membership = membership.clone();
+        for entry in &log.entries()[committed.len()..] {
+            apply(&mut final_membership, entry);
         }
         StoredMember {
             ids,
@@ -48,6 +68,9 @@ impl StoredMember {
             is_removed,
             membership_index: membership_index(&membership),
             member_urls: member_urls(&membership),
+            members: membership.members().cloned().collect(),
+            removed: membership.removed().collect(),
+            final_members: final_membership.members().cloned().collect(),
         }
     }
 }

@@ -4,10 +4,11 @@
 //! kubeadm and similar tools configure the first member with an `--initial-cluster` that lists only itself. That member
 //! therefore bootstraps a new cluster whenever its data is wiped. The rule is in [`bootstrap_guard`], which `Replica` uses too.
 
-use std::time::Duration;
+use std::{net::IpAddr, time::Duration};
 
 #[doc(hidden)]
 pub use crate::compat::old_member;
+use node_config::Url;
 use node_member_core::server::RunningMember;
 use raft_node_runtime::bootstrap_guard::{self, Probation};
 use transport_core::MemberId;
@@ -20,7 +21,15 @@ const FIRST_REVISION: u8 = 1;
 /// If the store has never been written, waits briefly to see whether a member of an older cluster connects. If one does,
 /// this function does not return, and the [watch](wait_for_old_member) causes this member to exit.
 pub async fn listen(member: &RunningMember) {
-    bootstrap_guard::listen(|| !is_written(member), || find_unknown_peer(member)).await;
+    let config = &member.config;
+    let is_on_loopback = config.advertise_peer_urls.iter().all(is_on_this_machine);
+    // Self-healing has listened before it decided to bootstrap.
+    let period = if is_on_loopback || config.healing.is_some() {
+        bootstrap_guard::LISTEN_PERIOD
+    } else {
+        bootstrap_guard::REMOTE_LISTEN_PERIOD
+    };
+    bootstrap_guard::listen(period, || !is_written(member), || find_unknown_peer(member)).await;
 }
 
 /// Resolves when a member of an older cluster with the same ID connects before the store has been written.
@@ -43,6 +52,12 @@ pub async fn watch(
         find_unknown_peer(member)
     })
     .await
+}
+
+fn is_on_this_machine(url: &Url) -> bool {
+    let is_loopback =
+        |host: &str| host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    url.is_unix() || url.host_port().is_some_and(|(host, _)| is_loopback(host))
 }
 
 fn is_written(member: &RunningMember) -> bool {

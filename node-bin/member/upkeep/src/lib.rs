@@ -12,7 +12,7 @@ pub mod corruption;
 mod disk;
 pub mod election;
 pub mod files;
-pub mod partial_restore;
+pub mod restore_check;
 pub mod space;
 pub mod tasks;
 pub mod versions;

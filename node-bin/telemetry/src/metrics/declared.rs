@@ -79,6 +79,9 @@ mod member {
         HEAL_STEP = Gauge Flag "node_bin_heal_step" [step],
             "1 for the self-healing step that this member is currently in. Requires --self-heal or --members-file.",
             "A step that takes minutes is waiting for a quorum or a permission; /readyz and the log show which.";
+        HEAL_DENIED = Gauge Flag "node_bin_heal_denied" [],
+            "1 if this member's --self-heal settings do not let it change the membership. Requires --self-heal.",
+            "The member could not heal if it lost its data; its log has the reason.";
         HEALS = Counter Count "node_bin_heals_total" [reason],
             "Number of times this member has healed itself since it was last started. Requires --self-heal or --members-file.",
             "Any increase means that this member's data was lost or corrupt; check the disk.";

@@ -75,7 +75,8 @@ fn each_database_covered_by_the_wal_is_verified_as_intact() {
     for seed in [2, 3] {
         let (intact, model) = generate_files(seed);
         for db in model.db_versions.iter().rev().take(8) {
-            let (report, output) = repair(&with_only_db(&intact, db.clone()), &[]);
+            let (report, output) =
+                repair(&with_only_db(&intact, db.clone()), &["--uncommitted=false"]);
             assert!(
                 report.contains("Verified: the database matches"),
                 "{report}"

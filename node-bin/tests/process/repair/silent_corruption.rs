@@ -91,19 +91,18 @@ fn repair_detects_bit_flips_in_a_role_the_consistent_index_or_a_bucket_name() {
 }
 
 #[test]
-fn uncommitted_entries_are_listed_and_applied_only_with_the_uncommitted_flag() {
+fn uncommitted_entries_are_listed_and_applied_by_default() {
     let (files, model) = generate_files(1);
-    let (report, _) = repair(&files, &[]);
-    assert!(
-        report.contains("--uncommitted to include them.\n    key \"key"),
-        "{report}"
-    );
-    let (report, output) = repair(&files, &["--uncommitted"]);
-    assert!(
-        output.unwrap().1 == *model.history.last().unwrap(),
-        "{report}"
-    );
-    assert!(report.contains("may never have applied them"), "{report}");
+    let (report, output) = repair(&files, &["--uncommitted=false"]);
+    assert_eq!(output.unwrap().0.0, model.committed_revision, "{report}");
+    for flags in [&[][..], &["--uncommitted"]] {
+        let (report, output) = repair(&files, flags);
+        assert!(
+            output.unwrap().1 == *model.history.last().unwrap(),
+            "{report}"
+        );
+        assert!(report.contains("succeed:\n    put \"key"), "{report}");
+    }
 }
 
 #[test]

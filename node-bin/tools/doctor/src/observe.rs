@@ -8,7 +8,10 @@ mod metrics;
 mod roster;
 mod security;
 
-use std::time::{Duration, SystemTime};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, SystemTime},
+};
 
 use futures_util::{StreamExt, future::join_all, stream::FuturesOrdered};
 use kvstore::pb::etcdserverpb::{
@@ -44,7 +47,7 @@ pub(super) struct Observer<'a> {
     connection: &'a Connection,
     connector: TlsConnector,
     targets: Vec<Target>,
-    foreign_endpoints: Vec<String>,
+    foreign_endpoints: Vec<Route>,
     /// If set, explains why only the specified endpoints are examined, rather than all members.
     pub unlisted_reason: Option<String>,
     /// Explains why some of the specified URLs did not reach a member.
@@ -132,12 +135,24 @@ impl Observer<'_> {
             members: ids.zip(details).collect(),
             certificates: self.local_certificates().await,
             at: unix_time(),
+            stranger_revisions: self.foreign_revisions().await,
         };
         let mut cluster = Cluster::new(members);
-        cluster.strangers = self.foreign_endpoints.clone();
+        cluster.strangers = (self.foreign_endpoints.iter())
+            .map(|route| route.url.to_string())
+            .collect();
         cluster.unlisted = self.unlisted_reason.clone();
         context.classify_unreachable(&mut cluster);
         (cluster, context)
+    }
+
+    async fn foreign_revisions(&self) -> BTreeMap<String, f64> {
+        let revision = async |route: &Route| {
+            let header = route.client.call(StatusRequest {}).await.ok()?.header?;
+            Some((route.url.to_string(), header.revision as f64))
+        };
+        let revisions = join_all(self.foreign_endpoints.iter().map(revision)).await;
+        revisions.into_iter().flatten().collect()
     }
 
     /// Requests each member's hash at a revision.
@@ -339,6 +354,7 @@ fn add_status(reading: &mut Reading, status: &StatusResponse) {
     reading.has_leader = Some(status.leader != 0);
     reading.is_leader = Some(status.leader == status.header.unwrap_or_default().member_id);
     reading.applied = Some(status.raft_applied_index as f64);
+    reading.revision = status.header.map(|header| header.revision as f64);
     reading.version = Some(printable(&status.version, NAME_CHARS_MAX));
     reading.size = Some(status.db_size as f64);
     reading.size_in_use = Some(status.db_size_in_use as f64);

@@ -170,27 +170,36 @@ impl Backup {
 
 impl Source {
     fn open(&self, bar: &ProgressBar) -> Result<Archive, BackupError> {
-        let network = Arc::new(TcpConnector::default());
-        let mut archive = Archive::open(&self.url, &|name| env::var(name).ok(), network)?;
-        for path in &self.identity {
-            archive.identities.add(Identities::read(path)?);
-        }
-        let bar = bar.clone();
-        archive.progress = Box::new(move |progress| {
-            // Keep working even if the terminal is gone.
-            let print_line = |line: &str| drop(bar.suspend(|| writeln!(io::stderr(), "{line}")));
-            match progress {
-                Progress::Step(name, bytes) => {
-                    print_line(name);
-                    bar.reset();
-                    bar.set_length(bytes);
-                }
-                Progress::Advanced(bytes) => bar.inc(bytes),
-                Progress::Warning(text) => print_line(&format!("Warning: {text}")),
-            }
-        });
-        Ok(archive)
+        open_archive(&self.url, &self.identity, bar)
     }
+}
+
+/// Opens the backup at `url` with these private key files.
+pub(crate) fn open_archive(
+    url: &str,
+    identities: &[PathBuf],
+    bar: &ProgressBar,
+) -> Result<Archive, BackupError> {
+    let network = Arc::new(TcpConnector::default());
+    let mut archive = Archive::open(url, &|name| env::var(name).ok(), network)?;
+    for path in identities {
+        archive.identities.add(Identities::read(path)?);
+    }
+    let bar = bar.clone();
+    archive.progress = Box::new(move |progress| {
+        // Keep working even if the terminal is gone.
+        let print_line = |line: &str| drop(bar.suspend(|| writeln!(io::stderr(), "{line}")));
+        match progress {
+            Progress::Step(name, bytes) => {
+                print_line(name);
+                bar.reset();
+                bar.set_length(bytes);
+            }
+            Progress::Advanced(bytes) => bar.inc(bytes),
+            Progress::Warning(text) => print_line(&format!("Warning: {text}")),
+        }
+    });
+    Ok(archive)
 }
 
 impl Log {

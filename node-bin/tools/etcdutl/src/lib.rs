@@ -7,9 +7,11 @@
 #![forbid(unsafe_code)]
 
 mod backup;
+mod changes;
 pub mod du;
 mod migrate;
 mod printer;
+mod recover;
 mod repair;
 mod restore;
 
@@ -32,6 +34,7 @@ use self::{
     du::Du,
     migrate::{Migrate, MigrateError},
     printer::Format,
+    recover::Recover,
     repair::Repair,
     restore::RestoreError,
 };
@@ -66,6 +69,7 @@ enum EtcdutlCommand {
         data_dir: PathBuf,
     },
     Migrate(Migrate),
+    Recover(Recover),
     Repair(Repair),
     /// Prints the version
     Version {
@@ -194,11 +198,11 @@ pub fn command() -> Command {
 
 impl Etcdutl {
     fn run(self) -> Result<(), ToolError> {
-        // Do not enable logging for `repair` and `backup`. They replay old Raft entries, whose log messages would look
+        // Do not enable logging for `recover`, `repair` and `backup`. They replay old Raft entries, whose log messages would look
         // like current events.
         if !matches!(
             self.command,
-            EtcdutlCommand::Repair(_) | EtcdutlCommand::Backup(_)
+            EtcdutlCommand::Recover(_) | EtcdutlCommand::Repair(_) | EtcdutlCommand::Backup(_)
         ) {
             init_log()?;
         }
@@ -217,6 +221,9 @@ impl Etcdutl {
                 MigrateError::InvalidTarget(_) => ToolError::Arguments(error.to_string()),
                 _ => ToolError::Other(error.to_string()),
             })?,
+            EtcdutlCommand::Recover(recover) => recover
+                .run()
+                .map_err(|error| ToolError::Other(error.to_string()))?,
             EtcdutlCommand::Repair(repair) => repair
                 .run()
                 .map_err(|error| ToolError::Other(error.to_string()))?,

@@ -4,8 +4,8 @@
 //! A *state* is the content of the database at one point in time. The `evidence` module reads the files, `verify` checks
 //! each state against the WAL, `choice` builds the best state, and `verdict` and `report` format the result.
 //!
-//! Invariant: the member's files are never modified. Without `--salvage` and `--uncommitted`, the output is a state
-//! that the member had or would have reached.
+//! Invariant: the member's files are never modified. Without `--salvage`, the output is a state that the member had, or
+//! would have reached as the leader.
 //!
 //! The following commands test `repair`:
 //!
@@ -15,9 +15,9 @@
 //! | `cargo xtask interop repair` | Repairs damaged etcd 3.5, 3.6 and 3.7 directories, restores the output with upstream etcdutl, and starts etcd on it. Also covers stale pages in databases written by etcd. |
 //! | `cargo xtask fuzz wal_salvage bolt_salvage` | Fuzzes the WAL and database readers. |
 
-mod choice;
-mod evidence;
-mod report;
+pub(crate) mod choice;
+pub(crate) mod evidence;
+pub(crate) mod report;
 mod verdict;
 mod verify;
 
@@ -100,8 +100,9 @@ pub(crate) struct Repair {
     /// Accept a state with missing or unverified records if it is newer than every intact state
     #[arg(long)]
     salvage: bool,
-    /// Also apply the final WAL entries that are not marked as committed; clients may have seen them succeed
-    #[arg(long)]
+    /// Apply the final WAL entries that are not marked as committed, because clients may have seen them succeed; turn off
+    /// with --uncommitted=false
+    #[arg(long, default_value = "true")]
     uncommitted: bool,
 }
 
@@ -157,9 +158,7 @@ impl Repair {
         let size = best.store.reader().size();
         let save = |on_progress: &mut dyn FnMut(u64)| best.store.save(&output, on_progress);
         let bytes = progress::step(&format!("writing {}", output.display()), size, save)?;
-        print(&report::format_restore_command(
-            &evidence, &best, &output, bytes,
-        ));
+        print(&report::format_output(&output, bytes));
         Ok(())
     }
 }

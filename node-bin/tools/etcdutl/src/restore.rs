@@ -10,6 +10,7 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
     sync::Arc,
+    time::SystemTime,
 };
 
 use clap::Args;
@@ -140,10 +141,10 @@ impl Restore {
                 "files are not mapped into memory",
             );
         }
-        let options = RestoreOptions {
+        let options = Options::Command(RestoreOptions {
             skip_hash_check: self.skip_hash_check,
             bump_revision: self.bump_revision,
-        };
+        });
         let advertised_urls = Url::parse_list(&self.initial_advertise_peer_urls)?;
         let initial_cluster = InitialCluster::parse(&self.initial_cluster)?;
         initial_cluster.verify_bootstrap(&self.name, &advertised_urls, &SystemResolver::start())?;
@@ -180,11 +181,7 @@ pub fn restore_for_server(
         data_dir: config.data_dir.clone(),
         wal_dir: Some(config.wal_dir()).filter(|dir| *dir != config.member_dir().join("wal")),
     };
-    let options = RestoreOptions {
-        skip_hash_check: false,
-        bump_revision: 0,
-    };
-    let result = create_member_dir(snapshot, &target, &config.name, members, options);
+    let result = create_member_dir(snapshot, &target, &config.name, members, Options::Server);
     result.and_then(|()| target.finish()).map_err(|error| {
         // Only free the space. The empty directory tells the server that a separate WAL belongs to this attempt.
         let _ = fs::remove_dir_all(target.staging_dir().join("snap"));
@@ -195,6 +192,15 @@ pub fn restore_for_server(
             error => error.into(),
         }
     })
+}
+
+/// Who restores, and how.
+#[derive(Clone, Copy)]
+enum Options {
+    /// The command runs once for each member, so the result must depend only on its options.
+    Command(RestoreOptions),
+    /// A single member restores for the whole cluster. It raises the revision, because clients may have seen later ones.
+    Server,
 }
 
 /// The directories of the new member.
@@ -267,7 +273,7 @@ fn create_member_dir(
     target: &Target,
     name: &str,
     members: Vec<Member>,
-    options: RestoreOptions,
+    options: Options,
 ) -> Result<(), RestoreError> {
     let staging_dir = target.staging_dir();
     if staging_dir.exists() {
@@ -307,8 +313,23 @@ fn create_member_dir(
     };
     let database = snap_dir.join("db");
     let bytes = fs::metadata(snapshot).map_or(0, |file| file.len());
-    let state = progress::while_writing(&database, bytes, || {
-        offline::restore(snapshot, &database, members, snapshot_metadata, options)
+    let state = progress::while_writing(&database, bytes, || match options {
+        Options::Command(options) => {
+            offline::restore(snapshot, &database, members, snapshot_metadata, options)
+        }
+        Options::Server => {
+            let revision = |epoch: offline::Epoch, latest| {
+                Ok(Some(epoch.unused_revision(latest, SystemTime::now())))
+            };
+            offline::restore_at_revision(
+                snapshot,
+                &database,
+                members,
+                snapshot_metadata,
+                false,
+                revision,
+            )
+        }
     });
     let state = state.map_err(|error| match snapshot_file::cause(&error, snapshot) {
         Some(cause) => RestoreError::Unusable(cause),

@@ -36,7 +36,6 @@ pub fn reports() -> Vec<(String, Vec<u8>)> {
     });
     let states = [
         json!("waiting"),
-        json!("forcing"),
         json!({"empty": {"first": "a", "restores": false, "has_root_password": true}}),
         json!({"joining": {"cluster": 1, "id": u64::MAX, "is_healing": true}}),
         json!({"running": running}),

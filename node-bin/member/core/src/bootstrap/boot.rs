@@ -21,6 +21,7 @@ use super::{
     history,
     join::{self, JoinError, MEMBERS_TIMEOUT, RemoteCluster},
     lost_data,
+    peer_check::{Objection, PeerCheck, StartKind},
     plan::BootPlan,
     registry::{self, RegistryError},
     v2_data::{self, V2DataError},
@@ -110,6 +111,15 @@ pub enum BootError {
     },
 }
 
+impl From<Objection> for BootError {
+    fn from(objection: Objection) -> BootError {
+        match objection {
+            Objection::Started(id) => BootError::Bootstrapped(id),
+            other => DurableLogError::Lost(other.to_string()).into(),
+        }
+    }
+}
+
 fn describe_name(name: &str) -> String {
     if name.is_empty() {
         "which has no name yet".into()
@@ -131,16 +141,18 @@ pub async fn boot(
     options: &DurableLogOptions,
     peers: &PeerClient,
 ) -> Result<Boot, BootError> {
-    boot_with(config, &BootPlan::from_config(config), options, peers).await
+    boot_with(config, &BootPlan::from_config(config), options, peers, None).await
 }
 
-/// Like [`boot`], but follows `plan` if there is no WAL.
+/// Like [`boot`], but follows `plan` if there is no WAL. With a `check`, a bootstrap waits for a majority of the initial
+/// members.
 #[doc(hidden)]
 pub async fn boot_with(
     config: &Config,
     plan: &BootPlan,
     options: &DurableLogOptions,
     peers: &PeerClient,
+    check: Option<&PeerCheck>,
 ) -> Result<Boot, BootError> {
     // Do not create an empty directory: it would get in the way of a restore, or of moving the original files back.
     if let (Ok(false), BootPlan::Restart | BootPlan::RestartMoved(_)) =
@@ -158,7 +170,7 @@ pub async fn boot_with(
             })?;
     }
     if !DurableLog::exists(options)? {
-        return first_start(config, plan, peers, None, options).await;
+        return first_start(config, plan, peers, check, None, options).await;
     }
     let open_options = options.clone();
     let log = blocking(move || DurableLog::open_from_record(&open_options)).await??;
@@ -174,7 +186,7 @@ pub async fn boot_with(
             let reason = format!("the WAL is empty, but the database has applied index {index}");
             return Err(history::mismatch_error(config, reason).into());
         }
-        return first_start(config, plan, peers, Some(log), options).await;
+        return first_start(config, plan, peers, check, Some(log), options).await;
     }
     if matches!(config.discovery, Some(Discovery::Service(_))) {
         let wal_dir = config.wal_dir();
@@ -199,6 +211,7 @@ async fn first_start(
     config: &Config,
     plan: &BootPlan,
     peers: &PeerClient,
+    check: Option<&PeerCheck>,
     leftover_log: Option<DurableLog>,
     options: &DurableLogOptions,
 ) -> Result<Boot, BootError> {
@@ -209,7 +222,7 @@ async fn first_start(
         BootPlan::FromFlags => match config.initial_cluster_state {
             ClusterState::New => {
                 check_not_rescued(config)?;
-                (metadata, members) = bootstrap_new(config, peers).await?;
+                (metadata, members) = bootstrap_new(config, peers, check).await?;
             }
             ClusterState::Existing => (metadata, remotes) = join_existing(config, peers).await?,
         },
@@ -220,7 +233,7 @@ async fn first_start(
             let mut flags = config.clone();
             flags.initial_cluster = initial.clone();
             flags.initial_cluster_token = token.clone();
-            (metadata, members) = bootstrap_new(&flags, peers).await?;
+            (metadata, members) = bootstrap_new(&flags, peers, check).await?;
         }
         BootPlan::Join(ids, members) => {
             let id = ids.cluster_id;
@@ -262,8 +275,8 @@ async fn first_start(
     })
 }
 
-/// Makes this member the only member of its cluster, for `--force-new-cluster`. `stored_member` is this member's record in the
-/// store at index `applied`.
+/// Makes this member the only member of its cluster, for `--force-new-cluster`. The entries up to `applied`
+/// count as committed, and `stored_member` is this member's record after them.
 pub fn force_new_cluster(
     config: &Config,
     log: &mut DurableLog,
@@ -329,22 +342,24 @@ pub async fn resolve_initial_cluster(config: &Config) -> Result<InitialCluster, 
 async fn bootstrap_new(
     config: &Config,
     peers: &PeerClient,
+    check: Option<&PeerCheck>,
 ) -> Result<(Metadata, Vec<Member>), BootError> {
     let initial_cluster = resolve_initial_cluster(config).await?;
     let members = initial_cluster.members(&config.initial_cluster_token)?;
     let node_id = local_id(&members, &config.name)?;
-    if join::is_bootstrapped(peers, &initial_cluster.remote_urls(&config.name), node_id).await {
+    let cluster_id = InitialCluster::cluster_id(&members);
+    let ids = Metadata {
+        node_id,
+        cluster_id,
+    };
+    let urls = initial_cluster.remote_urls(&config.name);
+    if let Some(check) = check {
+        (check.before_first_start(StartKind::Empty, ids, &members)).await?;
+    } else if join::is_bootstrapped(peers, &urls, node_id).await {
         return Err(BootError::Bootstrapped(node_id));
     }
-    let cluster_id = InitialCluster::cluster_id(&members);
     tracing::info!(local_member_id = %node_id, %cluster_id, members = members.len(), "starting local member");
-    Ok((
-        Metadata {
-            node_id,
-            cluster_id,
-        },
-        members,
-    ))
+    Ok((ids, members))
 }
 
 /// This member's member and cluster IDs, and the peer URLs of the other members.

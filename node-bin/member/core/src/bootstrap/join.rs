@@ -121,12 +121,17 @@ pub async fn fetch_cluster(
 
 /// What is wrong with a response to `/members`.
 #[derive(Debug)]
-enum Malformed {
+pub(super) enum Malformed {
     Body(String),
     ClusterId { header: String, error: String },
 }
 
 impl Malformed {
+    pub(super) fn into_text(self) -> String {
+        let (Malformed::Body(error) | Malformed::ClusterId { error, .. }) = self;
+        error
+    }
+
     /// Logs etcd's warning for this case, and returns the error text.
     fn log(self, address: &str) -> String {
         match self {
@@ -142,7 +147,7 @@ impl Malformed {
     }
 }
 
-fn parse_cluster(response: &Response<Bytes>) -> Result<RemoteCluster, Malformed> {
+pub(super) fn parse_cluster(response: &Response<Bytes>) -> Result<RemoteCluster, Malformed> {
     let status = response.status().as_u16();
     if status == 404 {
         let error =

@@ -105,12 +105,34 @@ pub async fn fence(config: &Arc<Config>, id: MemberId, reason: String) -> LostDa
 #[doc(hidden)]
 pub async fn fence_restored(config: &Arc<Config>, id: MemberId, reason: String) -> LostData {
     let step = format!(
-        "this member was restored while its old cluster was still running, so stop all members, move the contents of \
-         {} to a safe place, and restore this member again together with all others, using a new \
-         --initial-cluster-token. To keep the running cluster's data instead, replace this member. \
+        "to return to the snapshot, stop all members, move the contents of {} to a safe place, and restore this member \
+         again together with all others, using a new --initial-cluster-token. To keep the running cluster's data \
+         instead, replace this member. \
          Runbook: node-bin/docs/runbooks/lost-data.md#restored-member-conflicts-with-old-data",
         directories(config)
     );
+    fence_with_step(config, id, reason, step).await
+}
+
+/// Like [`fence`], for a member that a recovery or a forced start has removed.
+pub async fn fence_dropped(config: &Arc<Config>, id: MemberId, reason: String) -> LostData {
+    let rejoin = match config.has_members_file() {
+        true => "restart this member",
+        false => "add this member again with `etcdctl member add`",
+    };
+    let step = format!(
+        "move the contents of {} to a safe place, and {rejoin}. Runbook: node-bin/docs/runbooks/quorum-loss.md#recover",
+        directories(config)
+    );
+    fence_with_step(config, id, reason, step).await
+}
+
+async fn fence_with_step(
+    config: &Arc<Config>,
+    id: MemberId,
+    reason: String,
+    step: String,
+) -> LostData {
     write_with_timeout(
         config.clone(),
         id,

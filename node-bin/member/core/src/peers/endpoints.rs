@@ -33,6 +33,8 @@ pub const NODE_BIN_PATH: &str = "/node-bin";
 /// The path of the report for `--members-file`. It is followed by the ID of the member that asks.
 #[doc(hidden)]
 pub const REPORT_PATH: &str = "/node-bin/members-file/";
+/// The path at which a member asks whether it was removed without a quorum. It is followed by that member's ID.
+pub(crate) const DROPPED_PATH: &str = "/node-bin/dropped/";
 const GET_PATHS: [&str; 5] = [
     NODE_BIN_PATH,
     "/version",
@@ -133,7 +135,7 @@ where
     }
 }
 
-fn with_cluster_id(id: ClusterId, mut response: Response<Bytes>) -> Response<Bytes> {
+pub(crate) fn with_cluster_id(id: ClusterId, mut response: Response<Bytes>) -> Response<Bytes> {
     // Cannot fail: hexadecimal digits are valid in a header.
     if let Ok(id) = HeaderValue::try_from(id.to_string()) {
         response.headers_mut().insert(CLUSTER_ID, id);

@@ -283,10 +283,10 @@ fn may_start_as(
         // An initial member, in a cluster that has never had a leader.
         let mut others = source.members.iter().filter(|other| other.id != entry.id);
         others.all(|other| {
-            !matches!(
-                peer_responses.response_for(&other.peer_urls).state(),
-                None | Some(State::Forcing)
-            )
+            peer_responses
+                .response_for(&other.peer_urls)
+                .state()
+                .is_some()
         }) && states().all(|state| state.is_pristine)
     }
 }

@@ -117,7 +117,7 @@ async fn check_until_admitted(
             check.newer_membership(&list, checks.membership_index(member))
         };
         let outdated_reason = outdated_reason.or_else(|| {
-            let is_sole = has_published(member) && member.voters().len() == 1;
+            let is_sole = has_published(member) && member.voters().len() == 1 && !gate.has_recovered();
             (is_sole && !check.have_all_responded(&list, &member.config.name) && Instant::now() < grace_deadline)
                 .then(|| "waiting up to 35 s for the other listed members, in case this member's data is outdated".into())
         });

@@ -185,7 +185,7 @@ impl<'a> Observer<'a> {
                         .retain(|candidate| candidate.url != route.url);
                     target.specified.push(route);
                 }
-                None => observer.foreign_endpoints.push(route.url.to_string()),
+                None => observer.foreign_endpoints.push(route),
             }
         }
         Ok(observer)

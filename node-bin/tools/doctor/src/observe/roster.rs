@@ -48,7 +48,9 @@ impl Roster {
         });
         Ok(Roster {
             members: members.collect(),
-            foreign_endpoints: observer.foreign_endpoints,
+            foreign_endpoints: (observer.foreign_endpoints.iter())
+                .map(|route| route.url.to_string())
+                .collect(),
             uses_password: connection.has_user(),
         })
     }

@@ -7,17 +7,16 @@ use std::slice;
 use go_fmt::quoted;
 use kvstore::{
     Request,
-    pb::etcdserverpb::{
-        AlarmType, DeleteRangeRequest, TxnRequest, alarm_request::AlarmAction, request_op,
-    },
+    pb::etcdserverpb::{DeleteRangeRequest, TxnRequest, request_op},
     salvage::decode_request,
 };
 use node_backup::{HistoryId, Record};
 use node_cli::names::quoted_key;
 use serde_json::json;
-use transport_core::raftpb::{ConfChangeType, EntryType, decode_conf_change};
+use transport_core::raftpb::EntryType;
 
 use super::times::format_timestamp;
+use crate::changes::{describe_conf_change, describe_delete, describe_non_key_request};
 
 /// Filter and format options for the listing.
 pub(super) struct ListOptions<'a> {
@@ -49,7 +48,7 @@ pub(super) fn format_entry(
     if record.entry.kind() != Some(EntryType::Normal) {
         changes
             .descriptions
-            .extend(describe_conf_change(record).filter(|_| shows_all));
+            .extend(describe_conf_change(&record.entry).filter(|_| shows_all));
     } else if let Some((identity, request)) = decode_request(&record.entry) {
         if !identity.username.is_empty() {
             user = Some(identity.username);
@@ -121,16 +120,7 @@ impl Changes<'_> {
         if !(self.has_deleted && matches_prefix) {
             return;
         }
-        let is_prefix = key
-            .split_last()
-            .zip(end.split_last())
-            .is_some_and(|(key, end)| key.1 == end.1 && key.0.checked_add(1) == Some(*end.0));
-        self.descriptions.push(match end {
-            [] => format!("delete {}", quoted_key(key)),
-            [0] => format!("delete from {}", quoted_key(key)),
-            _ if is_prefix => format!("delete prefix {}", quoted_key(key)),
-            _ => format!("delete from {} before {}", quoted_key(key), quoted_key(end)),
-        });
+        self.descriptions.push(describe_delete(request));
     }
 
     fn txn(&mut self, txn: &TxnRequest, branches: &mut slice::Iter<'_, bool>) {
@@ -148,50 +138,4 @@ impl Changes<'_> {
             }
         }
     }
-}
-
-fn describe_conf_change(record: &Record) -> Option<String> {
-    let change = decode_conf_change(record.entry.data.clone()).ok()?;
-    let verb = match change.kind()? {
-        ConfChangeType::AddNode => "add or promote",
-        ConfChangeType::AddLearnerNode => "add learner",
-        ConfChangeType::RemoveNode => "remove",
-        ConfChangeType::UpdateNode => "update",
-    };
-    Some(format!("{verb} member {:x}", change.node_id))
-}
-
-/// Describes a request that does not write keys. Returns `None` for reads, authentication and internal requests.
-fn describe_non_key_request(request: &Request) -> Option<String> {
-    let describe = |change: &str, name: &[u8]| format!("{change} {}", quoted(name));
-    Some(match request {
-        Request::Compaction(compaction) => format!("compact at {}", compaction.revision),
-        Request::LeaseGrant(grant) => format!("grant lease {:016x}", grant.id),
-        Request::Alarm(alarm) if alarm.action != AlarmAction::Get as i32 => {
-            let is_raised = alarm.action == AlarmAction::Activate as i32;
-            let kind = AlarmType::try_from(alarm.alarm).ok()?.as_str_name();
-            format!("{} alarm {kind}", if is_raised { "raise" } else { "clear" })
-        }
-        Request::AuthEnable(_) => "enable auth".into(),
-        Request::AuthDisable(_) => "disable auth".into(),
-        Request::AuthUserAdd(add) => describe("add user", &add.name),
-        Request::AuthUserDelete(delete) => describe("delete user", &delete.name),
-        Request::AuthUserChangePassword(change) => describe("change the password of", &change.name),
-        Request::AuthUserGrantRole(grant) => {
-            describe(&(describe("grant role", &grant.role) + " to"), &grant.user)
-        }
-        Request::AuthUserRevokeRole(revoke) => describe(
-            &(describe("revoke role", &revoke.role) + " of"),
-            &revoke.name,
-        ),
-        Request::AuthRoleAdd(add) => describe("add role", &add.name),
-        Request::AuthRoleDelete(delete) => describe("delete role", &delete.role),
-        Request::AuthRoleGrantPermission(grant) => {
-            describe("grant a permission to role", &grant.name)
-        }
-        Request::AuthRoleRevokePermission(revoke) => {
-            describe("revoke a permission of role", &revoke.role)
-        }
-        _ => return None,
-    })
 }

@@ -16,14 +16,11 @@ use super::evidence::{Base, Evidence};
 const APPLY_BATCH_ENTRIES: usize = 10_000;
 
 /// A database state that was built by replaying WAL entries onto a base.
-pub(super) struct Candidate<'e> {
+pub(crate) struct Candidate<'e> {
     pub base: &'e Base,
     pub store: Rebuilt,
-    /// Number of applied entries that no Raft `HardState` record marks as committed.
-    pub uncommitted_count: usize,
-    /// Whether this member was the only voter, in which case entries that are not marked as committed also count as
-    /// committed.
-    pub is_sole_voter: bool,
+    /// The applied entries that no Raft `HardState` record marks as committed.
+    pub tail: Vec<Entry>,
     /// The other base that this state was cross-checked against, and the result.
     pub cross_check: Option<(&'e Base, Comparison)>,
     /// Bases and entries that could not be used.
@@ -32,7 +29,7 @@ pub(super) struct Candidate<'e> {
 
 /// The result of comparing two states that were built from different bases.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Comparison {
+pub(crate) enum Comparison {
     Same,
     /// The other state ends earlier, and both have the same keys at its last revision.
     SameKeysAt(i64),
@@ -41,7 +38,7 @@ pub(super) enum Comparison {
 }
 
 impl Candidate<'_> {
-    pub(super) fn is_verified(&self) -> bool {
+    pub(crate) fn is_verified(&self) -> bool {
         self.base.is_intact() && !matches!(self.cross_check, Some((_, Comparison::Differs(_))))
     }
 
@@ -51,7 +48,7 @@ impl Candidate<'_> {
 }
 
 /// The inputs and options for choosing a state.
-pub(super) struct CandidateSelector<'e> {
+pub(crate) struct CandidateSelector<'e> {
     pub evidence: &'e Evidence,
     pub salvage: bool,
     pub uncommitted: bool,
@@ -62,7 +59,7 @@ impl<'e> CandidateSelector<'e> {
     /// Returns the best database state, or `None` if no state has any content. This is normally the most recent intact
     /// state. An unverified state is chosen instead if it has more revisions, because it may well be correct. With
     /// `salvage`, a corrupt state is also chosen if it is newer.
-    pub(super) fn best(&self) -> Result<Option<Candidate<'e>>, OpenError> {
+    pub(crate) fn best(&self) -> Result<Option<Candidate<'e>>, OpenError> {
         let mut ranked: Vec<(u64, &Base)> = (self.evidence.base_states.iter())
             .map(|base| (self.evidence.last_replayable_index(base), base))
             .filter(|(last_index, base)| *last_index > 0 || base.may_have_keys())
@@ -155,35 +152,33 @@ impl<'e> CandidateSelector<'e> {
             }
             Ok::<_, OpenError>(store)
         })?;
+        let mut tail = following_entries(self.evidence, base, &store);
         let is_sole_voter = is_only_voter(self.evidence, &store);
-        let (index, term) = store.applied();
-        let applies_uncommitted =
-            base.detached_reason.is_none() && (is_sole_voter || self.uncommitted);
-        let later_entries = self
-            .evidence
-            .log
-            .uncommitted
-            .iter()
-            .filter(|entry| entry.index > index);
-        let contiguous_entries = later_entries.zip(1..).take_while(|(entry, count)| {
-            let is_next = entry.index - index == *count && entry.term >= term && entry.index < end;
-            // After a membership change, the member may no longer have been the only voter.
-            applies_uncommitted
-                && is_next
-                && (self.uncommitted || entry.kind() == Some(EntryType::Normal))
-        });
-        let uncommitted_entries: Vec<Entry> =
-            contiguous_entries.map(|(entry, _)| entry.clone()).collect();
-        store.apply(&uncommitted_entries)?;
+        // After a membership change, the member may no longer have been the only voter.
+        let is_applied = |entry: &&Entry| {
+            entry.index < end
+                && (self.uncommitted || (is_sole_voter && entry.kind() == Some(EntryType::Normal)))
+        };
+        tail.truncate(tail.iter().take_while(is_applied).count());
+        store.apply(&tail)?;
         Ok(Candidate {
             base,
             store,
-            uncommitted_count: uncommitted_entries.len(),
-            is_sole_voter,
+            tail,
             cross_check: None,
             failures: Vec::new(),
         })
     }
+}
+
+/// Returns the uncommitted entries that can be applied next to a `store` that was built from `base`.
+pub(crate) fn following_entries(evidence: &Evidence, base: &Base, store: &Rebuilt) -> Vec<Entry> {
+    let (index, term) = store.applied();
+    let later = (evidence.log.uncommitted.iter()).filter(|entry| entry.index > index);
+    let contiguous = later.zip(1..).take_while(|(entry, count)| {
+        base.detached_reason.is_none() && entry.index - index == *count && entry.term >= term
+    });
+    contiguous.map(|(entry, _)| entry.clone()).collect()
 }
 
 /// Chooses between two candidates, and returns `first` if they agree. Otherwise returns the one with more revisions,

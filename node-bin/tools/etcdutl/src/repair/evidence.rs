@@ -9,7 +9,8 @@ use kvstore::{
     Stored,
     bolt::{BoltError, disk::DatabaseFile, salvage::SalvageFile},
     membership::Membership,
-    salvage::{Inspection, inspect},
+    offline,
+    salvage::{Defect as DatabaseDefect, Inspection, inspect},
     v2store,
 };
 use node_cli::progress;
@@ -26,7 +27,8 @@ use transport_core::{
 use super::{RepairError, verify};
 
 /// Everything that could be read from a member's files.
-pub(super) struct Evidence {
+#[derive(Default)]
+pub(crate) struct Evidence {
     pub log: SalvagedLog,
     /// The base states: first those in `db`, newest first, then databases received as snapshots, then the empty state.
     pub base_states: Vec<Base>,
@@ -37,7 +39,7 @@ pub(super) struct Evidence {
 }
 
 /// A database state onto which WAL entries can be replayed.
-pub(super) struct Base {
+pub(crate) struct Base {
     /// Where the state came from, for the report.
     pub name: String,
     /// Whether defects in this state are expected and not a sign of corruption. For example, etcd's commits overwrite
@@ -54,49 +56,44 @@ pub(super) struct Base {
 }
 
 impl Base {
-    pub(super) fn stored(&self) -> Option<&Stored> {
+    pub(crate) fn stored(&self) -> Option<&Stored> {
         self.inspection
             .as_ref()
             .map(|inspection| &inspection.stored)
     }
 
     /// Returns the index of the last applied entry, or 0 if it is unknown.
-    pub(super) fn index(&self) -> u64 {
+    pub(crate) fn index(&self) -> u64 {
         self.stored().map_or(0, |stored| stored.applied().0)
     }
 
-    pub(super) fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         self.inspection
             .as_ref()
             .map_or(1, |inspection| inspection.revision)
     }
 
     /// Whether the state has keys, or might have some on pages that salvaging can recover.
-    pub(super) fn may_have_keys(&self) -> bool {
+    pub(crate) fn may_have_keys(&self) -> bool {
         self.revision() > 1 || !self.is_intact()
     }
 
-    pub(super) fn is_intact(&self) -> bool {
+    pub(crate) fn is_intact(&self) -> bool {
         self.verify_error.is_none() && self.has_intact_pages()
     }
 
-    pub(super) fn has_intact_pages(&self) -> bool {
+    pub(crate) fn has_intact_pages(&self) -> bool {
         self.inspection.as_ref().is_none_or(|s| s.flaws.is_empty())
     }
 }
 
 impl Evidence {
-    pub(super) fn gather(data_dir: &Path, wal_dir: Option<PathBuf>) -> Result<Self, RepairError> {
+    pub(crate) fn gather(data_dir: &Path, wal_dir: Option<PathBuf>) -> Result<Self, RepairError> {
         let member_dir = data_dir.join("member");
         let has_dedicated_wal_dir = wal_dir.is_some();
         let snap_dir = member_dir.join("snap");
         let wal_dir = wal_dir.unwrap_or(member_dir.join("wal"));
-        let mut evidence = Evidence {
-            log: SalvagedLog::default(),
-            base_states: Vec::new(),
-            snapshots: Vec::new(),
-            findings: Vec::new(),
-        };
+        let mut evidence = Evidence::default();
         // Open the database first, because its file lock shows whether the member is still running.
         let has_database = evidence.add_database(&snap_dir.join("db"))?;
         if salvage::is_in_use(&RealDisk, &wal_dir) {
@@ -195,6 +192,24 @@ impl Evidence {
         Ok(evidence)
     }
 
+    /// Reads a snapshot file, which has no WAL and needs none.
+    pub(crate) fn from_snapshot(file: &Path) -> Result<Self, RepairError> {
+        let mut evidence = Evidence::default();
+        evidence.add_database(file)?;
+        // The other meta page of a snapshot refers to the state before its last commit.
+        evidence.base_states.truncate(1);
+        for inspection in evidence
+            .base_states
+            .iter_mut()
+            .flat_map(|base| &mut base.inspection)
+        {
+            // These are guesses about pages without checksums, but the file has its own.
+            (inspection.flaws).retain(|flaw| !matches!(flaw, DatabaseDefect::Doubtful(_)));
+        }
+        offline::verify_checksum(file)?;
+        Ok(evidence)
+    }
+
     fn add_finding(&mut self, file: &Path, finding: impl ToString) {
         self.findings.push((file.into(), finding.to_string()));
     }
@@ -267,7 +282,7 @@ impl Evidence {
     }
 
     /// Whether the member had v2 API keys, which a snapshot file cannot hold.
-    pub(super) fn has_v2_keys(&self) -> bool {
+    pub(crate) fn has_v2_keys(&self) -> bool {
         let snapshot = self.snapshots.last();
         let later_entries = self
             .entries()
@@ -276,7 +291,7 @@ impl Evidence {
         v2store::log_holds_client_keys(snapshot, &later_entries).unwrap_or(false)
     }
 
-    fn entries(&self) -> impl Iterator<Item = &Entry> {
+    pub(crate) fn entries(&self) -> impl Iterator<Item = &Entry> {
         self.log.committed.values().chain(&self.log.uncommitted)
     }
 
@@ -353,7 +368,7 @@ impl Evidence {
     }
 
     /// The committed entries that follow a base without a gap.
-    pub(super) fn entries_after<'e>(
+    pub(crate) fn entries_after<'e>(
         &'e self,
         base: &Base,
     ) -> impl Iterator<Item = &'e Entry> + use<'e> {
@@ -367,12 +382,12 @@ impl Evidence {
     }
 
     /// Returns the index of the last committed entry that can be replayed onto a base.
-    pub(super) fn last_replayable_index(&self, base: &Base) -> u64 {
+    pub(crate) fn last_replayable_index(&self, base: &Base) -> u64 {
         base.index() + self.entries_after(base).count() as u64
     }
 
     /// Returns the highest index that any file shows as committed.
-    pub(super) fn commit_index(&self) -> u64 {
+    pub(crate) fn commit_index(&self) -> u64 {
         // The index of an unverified state may be wrong.
         let verified_bases = self
             .base_states
@@ -386,7 +401,7 @@ impl Evidence {
     }
 
     /// Returns the membership from the newest file that lists any members.
-    pub(super) fn membership(&self) -> Membership {
+    pub(crate) fn membership(&self) -> Membership {
         let stored = self.base_states.iter().flat_map(Base::stored);
         let stored = stored.map(|stored| (stored.applied().0, stored.membership().clone()));
         let snapshots = self.snapshots.iter();

@@ -1,27 +1,23 @@
 //! Formats the repair report. Text from the member's files is escaped, so it cannot control a terminal or a shell.
 
-use std::{collections::BTreeSet, path::Path, time::SystemTime};
+use std::path::Path;
 
 use go_fmt::quoted;
-use kvstore::{
-    membership::{Member, Membership},
-    salvage::modified_keys,
-};
-use node_cli::{names::quoted_key, output, quotes::for_shell};
+use kvstore::membership::{Member, Membership};
+use node_cli::output;
 use raft_node::wal::salvage::Defect;
+use transport_core::raftpb::Entry;
 
 use super::{
     choice::{Candidate, Comparison},
     evidence::{Base, Evidence},
 };
-use crate::restore::SUGGESTED_REVISION_BUMP;
+use crate::changes;
 
 /// Maximum number of defects listed for a state other than the chosen one.
 const DEFECTS_MAX: usize = 10;
-/// Maximum number of keys listed for entries that were not applied.
-const KEYS_MAX: usize = 20;
 
-fn section(title: &str, lines: &[String]) -> String {
+pub(crate) fn section(title: &str, lines: &[String]) -> String {
     if lines.is_empty() {
         return String::new();
     }
@@ -41,12 +37,12 @@ fn defects(base: &Base) -> Vec<String> {
 }
 
 /// Formats the section of the report that describes the corruption.
-pub(super) fn findings(evidence: &Evidence) -> String {
+pub(crate) fn findings(evidence: &Evidence) -> String {
     section("Damage", &corruption_lines(evidence))
 }
 
 /// Lists the corruption in the member's files.
-pub(super) fn corruption_lines(evidence: &Evidence) -> Vec<String> {
+pub(crate) fn corruption_lines(evidence: &Evidence) -> Vec<String> {
     let file_findings = evidence.findings.iter().cloned();
     let wal_findings = evidence
         .log
@@ -139,12 +135,12 @@ fn members_section(evidence: &Evidence, membership: &Membership) -> String {
 }
 
 /// Formats the member list for the case where no state could be built.
-pub(super) fn format_without_state(evidence: &Evidence) -> String {
+pub(crate) fn format_without_state(evidence: &Evidence) -> String {
     members_section(evidence, &evidence.membership())
 }
 
 /// Returns the most recent known membership.
-pub(super) fn membership(evidence: &Evidence, best: &Candidate<'_>) -> Membership {
+pub(crate) fn membership(evidence: &Evidence, best: &Candidate<'_>) -> Membership {
     match best.store.reader().membership() {
         membership
             if membership.members().len() > 0
@@ -159,10 +155,22 @@ pub(super) fn membership(evidence: &Evidence, best: &Candidate<'_>) -> Membershi
 }
 
 /// Describes what is missing from the recovered state, how it was built, and the members.
-pub(super) fn format_state(evidence: &Evidence, best: &Candidate<'_>) -> String {
+pub(crate) fn format_state(evidence: &Evidence, best: &Candidate<'_>) -> String {
     section("What would be lost", &losses(evidence, best))
+        + &tail_section(&best.tail)
         + &section("How the data was checked", &verification_lines(best))
         + &members_section(evidence, &membership(evidence, best))
+}
+
+/// Lists the applied entries that are not marked as committed.
+pub(crate) fn tail_section(tail: &[Entry]) -> String {
+    let mut lines = changes::list(tail);
+    if !lines.is_empty() {
+        let explanation =
+            "These are not marked as committed, but clients may have seen them succeed:";
+        lines.insert(0, explanation.into());
+    }
+    section("Changes kept from the end of the WAL", &lines)
 }
 
 fn verification_lines(best: &Candidate<'_>) -> Vec<String> {
@@ -183,18 +191,6 @@ fn verification_lines(best: &Candidate<'_>) -> Vec<String> {
         lines.push(format!(
             "Verified: the database matches WAL entries {first} to {}.{older}",
             base.index()
-        ));
-    }
-    if best.uncommitted_count > 0 {
-        let reason = match best.is_sole_voter {
-            true => "They are included, because this member was the only voter.",
-            false => {
-                "They are included because of --uncommitted; the cluster may never have applied them."
-            }
-        };
-        lines.push(format!(
-            "The last {} replayed entries are not marked as committed. {reason}",
-            best.uncommitted_count
         ));
     }
     lines.push(match best.cross_check.map(|(other, comparison)| (&other.name, comparison)) {
@@ -237,7 +233,7 @@ fn verification_lines(best: &Candidate<'_>) -> Vec<String> {
 }
 
 /// Lists what the recovered state is, or may be, missing.
-pub(super) fn losses(evidence: &Evidence, best: &Candidate<'_>) -> Vec<String> {
+pub(crate) fn losses(evidence: &Evidence, best: &Candidate<'_>) -> Vec<String> {
     let applied = best.store.applied().0;
     let commit = evidence.commit_index();
     let mut lines = defects(best.base);
@@ -313,7 +309,7 @@ pub(super) fn losses(evidence: &Evidence, best: &Candidate<'_>) -> Vec<String> {
         .collect();
     if !later_entries.is_empty() {
         let option = if commit <= applied {
-            " Add --uncommitted to include them."
+            " Omit --uncommitted=false to include them."
         } else {
             ""
         };
@@ -321,57 +317,17 @@ pub(super) fn losses(evidence: &Evidence, best: &Candidate<'_>) -> Vec<String> {
             "The last {} WAL entries, which are not marked as committed. Clients may have seen them succeed.{option}",
             later_entries.len()
         ));
-        let keys: BTreeSet<_> = later_entries.into_iter().flat_map(modified_keys).collect();
-        lines.extend(
-            keys.iter()
-                .take(KEYS_MAX)
-                .map(|key| format!("  key {}", quoted_key(key))),
-        );
-        lines.extend(
-            (keys.len() > KEYS_MAX).then(|| format!("  and {} more keys", keys.len() - KEYS_MAX)),
-        );
+        lines.extend(changes::list(later_entries));
     }
     lines
 }
 
-/// Formats the command that restores the output as a single-member cluster.
-pub(super) fn format_restore_command(
-    evidence: &Evidence,
-    best: &Candidate<'_>,
-    file: &Path,
-    bytes: u64,
-) -> String {
-    let id = evidence
-        .log
-        .owner
-        .map(|owner| owner.node_id)
-        .unwrap_or_default();
-    let local_member = best.store.reader().member(id);
-    let local_member = local_member.or_else(|| evidence.membership().member(id).cloned());
-    let local_member = local_member.unwrap_or_default();
-    let name = Some(&local_member.name[..])
-        .filter(|name| !name.is_empty())
-        .unwrap_or("default");
-    let urls = match &local_member.peer_urls[..] {
-        [] => vec!["http://localhost:2380".into()],
-        urls => urls.to_vec(),
-    };
-    let cluster: Vec<String> = urls.iter().map(|url| format!("{name}={url}")).collect();
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    let command = format!(
-        "etcdutl snapshot restore {} --data-dir NEW_DIR --name {} --initial-cluster {} --initial-advertise-peer-urls {} \
-         --initial-cluster-token repaired-{} --bump-revision {SUGGESTED_REVISION_BUMP} --mark-compacted",
-        for_shell(&Path::new(".").join(file).to_string_lossy()),
-        for_shell(name),
-        for_shell(&cluster.join(",")),
-        for_shell(&urls.join(",")),
-        now.as_secs(),
-    );
-    let title = format!(
-        "Wrote {} ({}). Stop all old members and keep their directories. Then restore the file as a new single-member \
-         cluster:",
-        file.display(),
-        output::bytes(bytes)
-    );
-    section(&title, &[command])
+/// Says what the snapshot file is for.
+pub(crate) fn format_output(file: &Path, bytes: u64) -> String {
+    let title = format!("Wrote {} ({}).", file.display(), output::bytes(bytes));
+    let lines = [
+        "Restore it on every member of a new cluster to make a clone (node-bin/docs/snapshots.md).",
+        "To bring this member's own cluster back, run `etcdutl recover` instead.",
+    ];
+    section(&title, &lines.map(String::from))
 }

@@ -205,7 +205,6 @@ fn lossless_steps(options: &Repair, evidence: &Evidence, membership: &Membership
 }
 
 fn recovery_step(options: &Repair, recoverability: Recoverability) -> Step {
-    let output = optional_path(&options.output);
     let salvage = options.salvage || recoverability == Recoverability::Unverified;
     let instruction = match recoverability {
         Recoverability::Unrecoverable => {
@@ -217,34 +216,27 @@ fn recovery_step(options: &Repair, recoverability: Recoverability) -> Step {
                 Some(command),
             );
         }
-        _ if output.is_some() && salvage == options.salvage => {
-            return Step(
-                "restore the snapshot file with the command at the end of this report",
-                None,
-            );
-        }
         Recoverability::Healthy => {
             return Step(
-                "no repair is needed; to export the data anyway, add --output FILE",
+                "no repair is needed. If the cluster has lost its quorum, run `etcdutl recover`; to export the data, add \
+                 --output FILE",
                 None,
             );
         }
-        Recoverability::Intact => "save the data as a snapshot file:",
+        Recoverability::Intact => "recover the cluster from this directory:",
         Recoverability::Unverified => {
-            "save what can be read, and use it if you have no recent backup:"
+            "recover the cluster from what can be read, and add your backups as arguments:"
         }
     };
-    let mut command = "etcdutl repair".to_owned();
+    let mut command = "etcdutl recover".to_owned();
     for (option, value) in [
         ("data-dir", Some(options.data_dir.clone())),
         ("wal-dir", optional_path(&options.wal_dir)),
-        ("output", output.or_else(|| Some("repaired.db".into()))),
     ] {
         command.extend(
             value.map(|value| format!(" --{option} {}", for_shell(&value.to_string_lossy()))),
         );
     }
     command.extend(salvage.then_some(" --salvage"));
-    command.extend(options.uncommitted.then_some(" --uncommitted"));
     Step(instruction, Some(command))
 }

@@ -15,7 +15,7 @@ use transport_core::raftpb::Entry;
 
 /// Why a database with intact pages may still hold wrong data.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum VerifyError {
+pub(crate) enum VerifyError {
     #[error("the database cannot be verified against the WAL")]
     Detached,
     #[error(

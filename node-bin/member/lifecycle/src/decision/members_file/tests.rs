@@ -118,6 +118,9 @@ fn plan(conditions: &str, responses: &str) -> String {
             "intact" | "cloned" | "removed" => {
                 let stored_member = StoredMember {
                     member_urls: Default::default(),
+                    members: Vec::new(),
+                    removed: Vec::new(),
+                    final_members: Vec::new(),
                     ids: IDS,
                     peer_urls: Some(vec![peer_url(if condition == "cloned" {
                         'z'

@@ -1,10 +1,14 @@
-//! A guard against a snapshot that was restored on only some of a cluster's members.
+//! Guards against members that start a cluster with different data, because a snapshot was restored on only some of them, or
+//! because each was restored from another one.
 //!
-//! A member that bootstraps with an empty directory and a restored member have logs that end at the same index and term.
-//! Raft takes them to be equal, so the empty member would never receive the restored keys.
+//! Such members have logs that end at the same index and term. Raft takes them to be equal, and never repairs the difference.
 //!
-//! Invariant: after a linearizable read, a member's store has reached every revision and compaction that a peer reported
-//! before that read. Only a violation of this stops the member; a peer that is absent proves nothing.
+//! Invariants:
+//! - After a linearizable read, a member's store has reached every revision and compaction that a peer reported before that
+//!   read. An empty member stops only if this is violated; a peer that is absent proves nothing.
+//! - A restored member serves no client until a majority has its data, and stops only if a majority agrees on other data.
+
+mod restored;
 
 use std::time::Duration;
 
@@ -12,22 +16,32 @@ use futures_util::future::join_all;
 use kvstore::membership::Member;
 use node_member_core::{
     backend::ServerBackend,
-    bootstrap::{
-        boot::BootError,
-        join::{BOOTSTRAP_TIMEOUT, fetch_cluster},
-        lost_data,
-    },
+    bootstrap::{boot::BootError, join::fetch_cluster, lost_data},
     peers::hash::HashError,
+    readiness::ReadinessGate,
     server::RunningMember,
 };
 use raft_node::DurableLogError;
+
+pub use self::restored::unconfirmed_revision;
 
 /// The revision of an empty store. There is nothing to hash at it, although etcd still scans its keys.
 const FIRST_REVISION: i64 = 1;
 const READ_RETRY_DELAY: Duration = Duration::from_millis(200);
 
+/// Waits until a member that started empty or restored may serve its data.
+pub async fn check(member: &RunningMember, gate: &ReadinessGate) -> Result<(), BootError> {
+    if gate.has_bootstrapped() {
+        check_empty(member).await?;
+    } else if let Some(revision) = gate.unconfirmed_revision() {
+        restored::confirm(member, revision).await?;
+        gate.set_unconfirmed_revision(None);
+    }
+    Ok(())
+}
+
 /// Waits for a leader. Then fails, and prevents further starts, if a peer has data that did not come from the Raft log.
-pub async fn check(member: &RunningMember) -> Result<(), BootError> {
+async fn check_empty(member: &RunningMember) -> Result<(), BootError> {
     let mut leadership = member.node.leadership();
     let _ = leadership
         .wait_for(|current| current.leader.is_some())
@@ -86,7 +100,7 @@ async fn catch_up(member: &RunningMember) {
 /// to any cluster.
 async fn responding_url<'a>(member: &RunningMember, peer: &'a Member) -> Option<&'a String> {
     for url in member.peers.by_preference(&peer.peer_urls) {
-        let cluster = fetch_cluster(&member.peers, url, BOOTSTRAP_TIMEOUT).await;
+        let cluster = fetch_cluster(&member.peers, url, member.config.peer_dial_timeout()).await;
         if cluster.is_some_and(|cluster| cluster.id == member.ids.cluster_id) {
             return Some(url);
         }
