@@ -127,7 +127,7 @@ const MODULE_LAYERS: &[(&str, &str)] = &[
         "xtask/simulator/src",
         "planted search
         run runner shrink
-        exports
+        exports recovery
         operator report work
         replicas restore
         check client

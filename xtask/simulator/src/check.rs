@@ -64,6 +64,9 @@ fn report_violation<T>(rule: &'static str, at: Duration, evidence: String) -> Ch
 /// Checks a history. If there are several violations, returns the earliest, which usually causes the others.
 pub fn check(history: &History) -> CheckResult {
     members::check_raft_invariants(history)?;
+    if history.settings.recovery {
+        return members::check_liveness(history);
+    }
     if history.settings.mistakes {
         return mistakes::check_self_healing(history)
             .and_then(|()| members::check_liveness(history));

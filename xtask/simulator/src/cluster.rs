@@ -4,7 +4,7 @@
 //! systemd, a member that exits is restarted.
 
 mod exits;
-mod flags;
+pub mod flags;
 mod members_file;
 mod process;
 

@@ -29,6 +29,7 @@ cfg_select! {
         mod operator;
         mod plan;
         mod planted;
+        mod recovery;
         mod replicas;
         mod report;
         mod restore;
@@ -86,6 +87,8 @@ fn simulate(options: cli::Simulate) -> Result<()> {
         Plan::backup_from_seed
     } else if options.members_file {
         Plan::members_file_from_seed
+    } else if options.recovery {
+        Plan::recovery_from_seed
     } else if options.restarts {
         Plan::restarts_from_seed
     } else {

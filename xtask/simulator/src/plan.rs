@@ -62,6 +62,10 @@ pub struct Settings {
     /// Whether the only faults are graceful restarts and leadership transfers, so that no request may fail.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub graceful: bool,
+    /// Whether the run consists of recoveries and the operator's mistakes with them. The seed chooses them, so such a plan
+    /// has no steps.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub recovery: bool,
     /// Whether each member sends a continuous backup to an extra disk on its machine.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub backup: bool,

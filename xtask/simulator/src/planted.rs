@@ -41,6 +41,11 @@
 //! | `list-forgets-conflict` | a conflict with another cluster is cleared when that cluster stops responding | volumes 2 |
 //! | `list-serves-outdated` | a starting member ignores a peer's newer membership | volumes 3 |
 //! | `list-keeps-unlisted-conflict` | a stray server keeps the cluster down after it has been removed from the list | liveness |
+//! | `operator-drops-tail` | with `--recovery` (as are the next four): a recovery drops the uncommitted end of the log | recovery 1 |
+//! | `operator-serves-unconfirmed` | a restored member serves without comparing its data | recovery 2 |
+//! | `operator-votes-empty` | an empty member starts Raft without asking its peers | recovery 3 |
+//! | `operator-splits-quorum` | a forced or recovered start ignores its peers' answers | recovery 4 |
+//! | `operator-deletes-files` | a recovery deletes the files that it replaces | recovery 5 |
 //! | `restart-duplicates-proposal` | with `--restarts`, a transferring leader appends a forwarded proposal twice | KV |
 //! | `restart-ignores-announcement` | with `--restarts`, followers ignore the announcement of a transfer | restart |
 //! | `leads-before-durable` | a sole voter sends entries before its term is durable | agreement |
@@ -120,6 +125,7 @@ pub fn find_all(seeds: Range<u64>) -> Result<()> {
             Some("mistake") => Plan::mistakes_from_seed,
             Some("list") => Plan::members_file_from_seed,
             Some("restart") => Plan::restarts_from_seed,
+            Some("operator") => Plan::recovery_from_seed,
             _ => Plan::from_seed,
         };
         let mut ordered_seeds: Vec<u64> = seeds.clone().collect();

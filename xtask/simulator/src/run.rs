@@ -22,7 +22,7 @@ use crate::{
     journal::Journal,
     operator::Operator,
     plan::{Plan, What},
-    replicas,
+    recovery, replicas,
     report::{self, RunResult},
     scheduler::Clock,
     system::{self, Process},
@@ -78,6 +78,9 @@ fn calibrate_metrics_clock() {
 }
 
 async fn execute_plan(plan: Plan, journal: Journal) {
+    if plan.settings.recovery {
+        return recovery::run(plan.settings, journal).await;
+    }
     let cluster = Cluster::start(plan.settings, journal.clone());
     let operator = Arc::new(Operator::new(cluster.clone()));
     let end = plan

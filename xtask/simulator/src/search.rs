@@ -88,7 +88,7 @@ impl Search {
         let runner = &self.runner;
         let seed = plan.settings.seed;
         let started = Instant::now();
-        if self.should_shrink && !self.print_log {
+        if self.should_shrink && !self.print_log && !plan.steps.is_empty() {
             eprint!(
                 "\nShortening the plan of seed {seed}; its steps: {}",
                 plan.steps.len()

@@ -73,3 +73,8 @@ fn cluster_tolerates_old_and_rolled_back_volumes() {
 fn self_healing_guarantees_hold_despite_operator_mistakes() {
     assert_passes("--mistakes", "0..2", "looks for all writes");
 }
+
+#[test]
+fn recoveries_keep_their_invariants_despite_operator_mistakes() {
+    assert_passes("--recovery", "0..4", "staged recoveries");
+}

@@ -100,6 +100,9 @@ pub struct Simulate {
     /// Edit a members file, with a different delay for each member.
     #[arg(long, group = "kind")]
     pub members_file: bool,
+    /// Recover, force and restore clusters, as a tired operator would.
+    #[arg(long, group = "kind")]
+    pub recovery: bool,
     /// Replay a saved plan; seeds vary the thread schedule.
     #[arg(long, value_name = "FILE")]
     pub plan: Option<PathBuf>,

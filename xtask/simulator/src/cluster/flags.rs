@@ -72,7 +72,7 @@ pub(super) fn with_members_file(settings: &Settings, name: &str, machine_id: usi
     with_common_flags(settings, flags)
 }
 
-fn with_common_flags(settings: &Settings, mut flags: Vec<String>) -> Vec<String> {
+pub fn with_common_flags(settings: &Settings, mut flags: Vec<String>) -> Vec<String> {
     flags.extend(wal_dir_flag(settings));
     if settings.backup {
         flags.push(format!("--backup-url=file://{BUCKET_MOUNT}"));
@@ -89,11 +89,7 @@ fn with_common_flags(settings: &Settings, mut flags: Vec<String>) -> Vec<String>
     .concat()
 }
 
-pub(super) fn restore_flags(
-    settings: &Settings,
-    machine_id: usize,
-    machine_ids: &[usize],
-) -> String {
+pub fn restore_flags(settings: &Settings, machine_id: usize, machine_ids: &[usize]) -> String {
     let cluster = initial_cluster(machine_ids);
     let url = url(machine_id);
     let flags = format!(
@@ -102,11 +98,11 @@ pub(super) fn restore_flags(
     Vec::from_iter([flags].into_iter().chain(wal_dir_flag(settings))).join(" ")
 }
 
-fn wal_dir_flag(settings: &Settings) -> Option<String> {
+pub fn wal_dir_flag(settings: &Settings) -> Option<String> {
     (settings.log_disk).then(|| format!("--wal-dir={LOG_MOUNT}/wal"))
 }
 
-fn initial_cluster(machine_ids: &[usize]) -> String {
+pub fn initial_cluster(machine_ids: &[usize]) -> String {
     let members = machine_ids.iter().map(|id| format!("n{id}={}", url(*id)));
     Vec::from_iter(members).join(",")
 }

@@ -77,6 +77,17 @@ impl Plan {
         PlanBuilder::new(seed).choose_scenario().0
     }
 
+    /// Generates the settings of a run with `--recovery`.
+    pub fn recovery_from_seed(seed: u64) -> Plan {
+        let mut builder = PlanBuilder::new(seed);
+        let members = builder.choose(&[3, 3, 3, 4, 5]);
+        // The operator would otherwise wait five seconds for each change.
+        builder.flags.push("--strict-reconfig-check=false");
+        let mut plan = builder.finish(seed, members);
+        plan.settings.recovery = true;
+        plan
+    }
+
     /// Generates the plan for a seed, with a continuous backup on each member. Half of the plans start with a bucket
     /// outage, and a third have a crash loop.
     pub fn backup_from_seed(seed: u64) -> Plan {
@@ -193,6 +204,7 @@ impl PlanBuilder {
             mistakes: false,
             members_file: false,
             graceful: false,
+            recovery: false,
             backup: false,
             bucket_outage_ms: None,
         }
