@@ -466,21 +466,21 @@ fn quorum_lost(operator: &mut Operator<'_, '_>) -> Result<()> {
     for index in operator.other_members(LEADER) {
         operator.deployment.cluster.members[index].kill();
     }
-    // A login needs a leader, so there is no list of members, and no backup.
+    // A login needs a leader, so there is no list of members.
     if operator.has_layout(Layout::Users) {
         operator
             .wait_for_advice(&["leader"], None)?
-            .expect_contains("`--force-new-cluster`")?;
+            .expect_contains("`etcdutl recover`")?;
     } else {
         let advice = operator.wait_for_advice(&["quorum"], None)?;
-        operator.etcdctl(LEADER, advice.command("snapshot save")?)?;
         advice.expect_contains(&format!(
-            "start {} once with `--force-new-cluster`",
+            "run `etcdutl recover --data-dir DIR` on {}",
             operator.member_name(LEADER)
         ))?;
     }
     let survivor = &mut operator.deployment.cluster.members[LEADER];
     survivor.terminate()?;
+    // Unlike a staged recovery, this also works in the layouts whose survivor runs etcd.
     survivor.extra_flags.push("--force-new-cluster".into());
     operator.deployment.cluster.start(LEADER)
 }
