@@ -80,7 +80,7 @@ fn a_cluster_with_a_quorum_ignores_a_forced_or_recovered_start() {
 }
 
 #[test]
-fn a_forced_start_is_refused_beside_a_member_without_a_quorum() {
+fn a_forced_start_is_refused_next_to_a_member_without_a_quorum() {
     let cluster = Cluster::new(4, &[]);
     let mut members = cluster.start();
     members.truncate(1);
@@ -136,7 +136,7 @@ fn a_member_that_is_restored_alone_or_from_another_file_never_serves() {
 }
 
 #[test]
-fn a_copy_from_before_the_cluster_grew_is_not_recovered_beside_it() {
+fn a_copy_from_before_the_cluster_grew_is_not_recovered_next_to_it() {
     let cluster = Cluster::new(3, &[]);
     let dir = cluster.default_data_dir(0);
     let copy = cluster.default_data_dir(9);

@@ -10,7 +10,7 @@
 //! | 5 | A recovery deletes no file. |
 //!
 //! The operator avoids what no protocol can detect: a wiped majority, an old majority that cannot reach the survivor, a
-//! forced start beside a quorum that does not answer, and an etcd member with other data.
+//! forced start while the quorum does not answer, and an etcd member with other data.
 
 mod files;
 mod machines;
