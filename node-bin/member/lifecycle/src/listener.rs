@@ -14,6 +14,7 @@ use node_member_core::{
     bootstrap::peer_check::{ANNOUNCEMENT_HEADER, Announcement, PeerCheck, StartKind},
     peers::endpoints::{CLUSTER_ID, NODE_BIN_PATH, REPORT_PATH},
 };
+use node_telemetry::metrics::SharedRecorder;
 use parking_lot::Mutex;
 use raft_node::wal::Metadata;
 use tokio::{
@@ -25,6 +26,7 @@ use transport_http::{
     net::{Accepted, Acceptor},
     tls::{Tls, TlsAcceptor},
 };
+use transport_http_net::{HandshakeFailures, internal::Side};
 
 /// How long to listen for connections from an existing cluster before bootstrapping. If such a cluster exists, its
 /// members try to connect ten times per second.
@@ -123,8 +125,10 @@ impl PassiveListener {
                 }
             }
         });
+        // A wrong certificate keeps the member in this state, so the log must name it.
+        let failures = &HandshakeFailures::new(SharedRecorder::default(), Side::Accept);
         let record_request = |accepted| async move {
-            let head = timeout(REQUEST_TIMEOUT, self.serve_connection(accepted))
+            let head = timeout(REQUEST_TIMEOUT, self.serve_connection(accepted, failures))
                 .await
                 .ok()
                 .flatten();
@@ -141,8 +145,15 @@ impl PassiveListener {
             .await;
     }
 
-    async fn serve_connection(&self, accepted: Accepted) -> Option<Vec<u8>> {
-        let mut io = accepted.handshake.await.ok()?;
+    async fn serve_connection(
+        &self,
+        accepted: Accepted,
+        failures: &HandshakeFailures,
+    ) -> Option<Vec<u8>> {
+        let mut io = failures
+            .watch(accepted.remote, accepted.handshake)
+            .await
+            .ok()?;
         let mut head = Vec::with_capacity(1024);
         while !head.ends_with(b"\r\n\r\n") {
             if head.len() > HEAD_BYTES_MAX || io.read_buf(&mut head).await.ok()? == 0 {

@@ -36,6 +36,8 @@ use crate::peers::peer_client::{HttpGet, PeerClient};
 pub const ANNOUNCEMENT_HEADER: &str = "x-node-bin-start";
 /// Delay between two requests to one peer.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How often a wait is logged again, with the latest errors.
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a first start waits for the peers that it does not need for a majority.
 const MINORITY_WAIT: Duration = Duration::from_secs(1);
 /// Minimum time for which a forced start asks its peers, so that two of them notice each other.
@@ -48,7 +50,8 @@ pub struct PeerCheck {
     announcement: watch::Sender<Option<Announcement>>,
     /// The peer URLs of the members that have tried to open a stream to this one since its announcement.
     callers: Mutex<BTreeSet<String>>,
-    wait_reason: Mutex<Option<String>>,
+    /// What the check is waiting for, and when that was last logged.
+    wait_reason: Mutex<Option<(String, Instant)>>,
 }
 
 impl PeerCheck {
@@ -90,7 +93,7 @@ impl PeerCheck {
 
     /// What the check is waiting for, if anything.
     pub fn wait_reason(&self) -> Option<String> {
-        self.wait_reason.lock().clone()
+        self.wait_reason.lock().clone().map(|(text, _)| text)
     }
 
     /// Waits until an empty or restored member may take part in the cluster of these `members`. A majority of them may
@@ -226,7 +229,11 @@ impl PeerCheck {
 
     fn set_wait_reason(&self, reason: rules::Wait) {
         let text = reason.to_string();
-        if self.wait_reason.lock().replace(text.clone()).as_ref() != Some(&text) {
+        let mut logged = self.wait_reason.lock();
+        let is_fresh = |(old, at): &(String, Instant)| *old == text && at.elapsed() < LOG_INTERVAL;
+        if !logged.as_ref().is_some_and(is_fresh) {
+            *logged = Some((text.clone(), Instant::now()));
+            drop(logged);
             tracing::warn!(error = reason.errors(), "{text}");
             // This is best effort, and does nothing unless systemd has started the process.
             let _ = systemd::notify(&format!("STATUS=Starting: {text}"));
