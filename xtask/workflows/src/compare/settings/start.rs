@@ -100,7 +100,12 @@ fn run(case: &Case, binary: &Path, dir: &Path, ports: &[u16]) -> Result<StartOut
         let is_waiting_for_peers = log.contains("now serving peer/client/metrics")
             && listening_since.get_or_insert_with(Instant::now).elapsed() > NO_LEADER_TIMEOUT;
         let is_silent = !log.contains("Running: ") && started.elapsed() > SILENT_LOG_TIMEOUT;
-        if is_waiting_for_peers || is_silent && http_client::get(&version_url).is_ok() {
+        // Unlike etcd, an empty node-bin member asks its peers before it starts Raft.
+        let is_asking_peers = log.contains("waiting for a majority of the initial members");
+        if is_waiting_for_peers
+            || is_asking_peers
+            || is_silent && http_client::get(&version_url).is_ok()
+        {
             return Ok(StartResult::Starts);
         }
         bail!(
