@@ -22,7 +22,7 @@ use parking_lot::RwLock;
 
 pub use self::decode::changed_leases;
 pub(crate) use self::{
-    decode::{Decoded, decode, is_put, may_affect_cluster},
+    decode::{Decoded, decode, may_affect_cluster},
     effect::Effect,
 };
 use crate::{

@@ -19,8 +19,6 @@ use bytes::Bytes;
 
 use crate::bolt::VisitFound;
 pub use crate::bolt::{CommitOutcome, Defragmentation, Visit};
-#[doc(hidden)]
-pub use crate::compat::{Fit, WHOLE};
 
 pub mod bolt;
 pub mod memory;

@@ -7,7 +7,6 @@ pub mod auth;
 pub mod backend;
 mod cancellation;
 mod compaction;
-mod compat;
 mod config;
 mod convert;
 mod corruption;
@@ -41,8 +40,6 @@ pub mod watch;
 
 use kvstore_bolt::{cache, files};
 
-#[doc(hidden)]
-pub use crate::compat::{Answer, Duty, Obstacle, Pace};
 pub use alarm::Alarms;
 pub use apply::changed_leases;
 pub use cancellation::Cancellation;

@@ -38,8 +38,6 @@ pub(crate) mod txn;
 pub(crate) mod view;
 pub(crate) mod write;
 
-#[doc(hidden)]
-pub use crate::compat::Answer;
 pub use deferred::Deferred;
 pub use event::{Event, EventKind};
 pub use interval::KeyInterval;

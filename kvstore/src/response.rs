@@ -56,7 +56,7 @@ pub struct Applied {
     /// The store's revision after the entry.
     pub revision: i64,
     /// An action that this member must take.
-    pub duty: Option<SideEffect>,
+    pub side_effect: Option<SideEffect>,
     /// The lease change to report to the [`Lessor`](crate::lease::Lessor). May be set even if `outcome` is an error.
     pub leases: Option<LeaseChange>,
 }
@@ -69,7 +69,7 @@ impl Applied {
             request_id: None,
             outcome: Ok(Response::Empty),
             revision,
-            duty: None,
+            side_effect: None,
             leases: None,
         }
     }

@@ -25,8 +25,6 @@ pub use self::{
     replay::{ApplyRules, Fingerprint, check_copy, decode_request},
 };
 pub use crate::apply::EntryOutcome;
-#[doc(hidden)]
-pub use crate::compat::{Flaw, Survey, keys_of, survey};
 use crate::{
     apply::{Decoded, check_rows, decode},
     backend::{Backend, Batch, Bucket, View, memory::MemoryBackend},

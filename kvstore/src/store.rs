@@ -35,7 +35,7 @@ use self::{
     threads::Threads,
 };
 use crate::{
-    apply::{EntryOutcome, IsAwaited, StateMachine, is_put},
+    apply::{EntryOutcome, IsAwaited, StateMachine},
     backend::{Backend, BackendError, Batch},
     bolt::UncheckedDatabase,
     config::StoreConfig,
@@ -250,13 +250,6 @@ impl Store {
     #[doc(hidden)]
     pub fn outcome(&self) -> &EntryOutcome {
         &self.machine.outcome
-    }
-
-    /// Returns whether an entry with this payload can be applied and published within microseconds, without blocking.
-    /// This is true for a put, as long as the backlog of uncommitted changes is not full.
-    #[deprecated(note = "a put may read the database; apply entries on a thread that may wait")]
-    pub fn applies_quickly(&self, data: &[u8]) -> bool {
-        is_put(data) && self.threads.backlog.bytes() + SUBMIT_BYTES <= self.config.backlog_bytes_max
     }
 
     fn expect_next(&self, index: u64) -> Result<(), FatalError> {

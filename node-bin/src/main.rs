@@ -8,12 +8,11 @@ mod notify;
 use std::{env, ffi::OsString, fmt::Display, io, process::ExitCode};
 
 use go_fmt::duration;
-use node_bin::{
-    config::{self, Config, Outcome},
-    embed::PeerNetwork,
-    life::{self, Failure},
-    start::{EmbedError, SHUTDOWN_TIMEOUT, StartError},
-    tools,
+use node_bin::{process, tools};
+use node_config::{self as config, Config, Outcome};
+use node_embed::{
+    EmbedError, PeerNetwork, StartError,
+    internal::{Failure, SHUTDOWN_TIMEOUT},
 };
 use node_host::{open_files, systemd, threads};
 use node_member_core::bootstrap::{boot::BootError, join::JoinError};
@@ -63,7 +62,7 @@ fn run_binary() -> ExitCode {
         }
         Err(error) => return ExitCode::from(log::report(&error, &notes, &args)),
     };
-    if let Err(error) = log::start_queued(&config.log) {
+    if let Err(error) = log::init_queued(&config.log) {
         eprintln!("{error}");
         return ExitCode::FAILURE;
     }
@@ -103,7 +102,7 @@ async fn run(config: Config) -> ExitCode {
         Ok(signal) => signal,
         Err(error) => return report_fatal("cannot install signal handlers", error),
     };
-    let process = life::live(config, PeerNetwork::default, signal, |running| {
+    let process = process::run(config, PeerNetwork::default, signal, |running| {
         Box::pin(notify::when_ready(running))
     });
     let _purge_task = AbortOnDropHandle::new(tokio::spawn(allocator::return_freed_memory()));

@@ -5,7 +5,7 @@
 
 use std::{env, time::Duration};
 
-use node_bin::start::Running;
+use node_embed::internal::Running;
 use node_host::systemd;
 use tokio::time::timeout;
 

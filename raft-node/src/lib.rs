@@ -35,7 +35,6 @@ pub mod audit;
 mod backpressure;
 pub mod bootstrap;
 mod classify;
-mod compat;
 mod conf_change;
 mod config;
 mod corruption;
@@ -66,10 +65,6 @@ mod waiters;
 mod wal_loop;
 mod yielding;
 
-#[doc(hidden)]
-pub use crate::compat::{Damage, Trouble};
-#[allow(deprecated, reason = "released")]
-pub use compat::lend_thread;
 pub use config::NodeConfig;
 pub use corruption::Corruption;
 pub use durable_log::{DurableLog, DurableLogError, DurableLogOptions};

@@ -74,13 +74,6 @@ pub trait StateMachine: Send + 'static {
     /// The default implementation does nothing.
     fn publish(&mut self) {}
 
-    /// Never called, because the apply thread applies all entries.
-    #[deprecated(note = "raft's thread applies no entry; remove this method")]
-    fn applies_quickly(&self, entry: &Entry) -> bool {
-        let _ = entry;
-        false
-    }
-
     /// Called when leadership changes. `is_leader` is true once this member is the leader in `term` and has applied all
     /// entries from earlier terms. The default implementation does nothing.
     fn leadership(&mut self, is_leader: bool, term: u64) {

@@ -6,8 +6,6 @@
 
 #[cfg(feature = "failpoints")]
 pub use self::installed::{Failpoints, install, reached};
-#[allow(deprecated, reason = "released")]
-pub use crate::compat::may_wait;
 
 /// Declares a failpoint. Use the name of the corresponding failpoint in etcd.
 ///
@@ -48,7 +46,7 @@ macro_rules! failpoint {
 }
 
 #[cfg(feature = "failpoints")]
-pub(crate) mod installed {
+mod installed {
     use std::sync::OnceLock;
 
     static INSTALLED: OnceLock<&'static dyn Failpoints> = OnceLock::new();
@@ -58,9 +56,6 @@ pub(crate) mod installed {
         /// Called when a thread reaches the failpoint `name`. The handler may block the thread or terminate the
         /// process. To make the operation fail, it returns the error message.
         fn reached(&self, name: &'static str) -> Option<String>;
-
-        /// Returns whether [`Self::reached`] may block.
-        fn may_wait(&self) -> bool;
     }
 
     /// Installs `failpoints` as the handler for the whole process. Only the first call has an effect.
@@ -71,11 +66,5 @@ pub(crate) mod installed {
     /// Runs the installed handler, if any, for the failpoint `name`. Called by [`failpoint!`](crate::failpoint!).
     pub fn reached(name: &'static str) -> Option<String> {
         INSTALLED.get()?.reached(name)
-    }
-
-    pub(crate) fn may_wait() -> bool {
-        INSTALLED
-            .get()
-            .is_some_and(|failpoints| failpoints.may_wait())
     }
 }

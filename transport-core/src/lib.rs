@@ -89,7 +89,6 @@
 
 #![forbid(unsafe_code)]
 
-mod compat;
 pub mod failpoint;
 pub mod frame;
 pub mod handshake;
@@ -101,6 +100,4 @@ pub mod raftpb;
 pub mod route;
 pub mod status;
 
-#[doc(hidden)]
-pub use crate::compat::lane;
 pub use id::{ClusterId, MemberId};

@@ -9,8 +9,6 @@ use std::{collections::VecDeque, mem};
 pub use budget::{BULK_BYTES, Budget, CONTROL_BYTES, PIPELINE_BYTES, PROCESS_BYTES, SharedBudget};
 pub use drop_reason::DropReason;
 
-#[doc(hidden)]
-pub use crate::compat::Lane;
 use crate::raftpb::{Entry, Message, MessageType};
 
 /// Maximum in-memory size, in bytes, of a message in the heartbeat slot. A larger heartbeat goes to the control queue

@@ -77,7 +77,6 @@
 
 #![forbid(unsafe_code)]
 
-mod compat;
 mod config;
 mod environment;
 mod error;
@@ -110,8 +109,6 @@ mod stream;
 mod transport;
 mod wrapped;
 
-#[doc(hidden)]
-pub use crate::compat::{EndedSeries, Tried};
 pub use config::{DEFAULT_SERVER_VERSION, Limits, TransportConfig};
 pub use error::{ClientError, CriticalError, StartError};
 pub use events::{EVENT_MESSAGES_MAX, EventSender, RaftEvent, RaftEvents};

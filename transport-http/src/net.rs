@@ -13,6 +13,10 @@ pub mod memory;
 pub(crate) mod url_picker;
 pub(crate) mod write_deadline;
 
+// This crate only enables the features of `transport-http-tls-core` that the `tls` feature promises.
+#[cfg(feature = "tls")]
+use transport_http_tls as _;
+
 #[cfg(test)]
 mod tests;
 
@@ -21,6 +25,3 @@ pub use transport_http_net::UnixSocket;
 pub use transport_http_net::{
     Accepted, Acceptor, BoxFuture, BoxIo, Connector, Dialled, Io, PeerUrl, TcpConnector,
 };
-#[cfg(feature = "tls")]
-#[doc(hidden)]
-pub use transport_http_tls::resolv_conf;

@@ -23,7 +23,7 @@ use crate::outcome;
 /// The sections of the top-level help, and the commands in each.
 const GROUPS: [(&str, &str); 7] = [
     ("Everyday development", "up test verify fix book codegen"),
-    ("Static checks", "api layers deny check-crates macos"),
+    ("Static checks", "released layers deny check-crates macos"),
     ("Fault injection", "simulate crash soak fuzz"),
     ("etcd compatibility", "compare interop clients suites"),
     ("Deployment tests", "monitoring tutorial helm"),
@@ -72,23 +72,12 @@ pub enum XtaskCommand {
         "5 minutes the first time"
     ))]
     Macos,
-    /// Check that crates and modules depend only on lower layers.
+    /// Check that crates depend only on lower layers.
     #[command(after_help = requirements_help("git", "10 seconds"))]
-    Layers {
-        /// Check only the imports, as of this revision.
-        #[arg(long, value_name = "REVISION")]
-        at: Option<String>,
-    },
-    /// Check the public API for breaking changes.
-    #[command(after_help = requirements_help("git, with the full history", "5 minutes"))]
-    Api {
-        /// Compare with this revision (default: the last tag, else origin/main, else the first release).
-        #[arg(long, value_name = "REVISION")]
-        since: Option<String>,
-        /// Also list what was added.
-        #[arg(long)]
-        new: bool,
-    },
+    Layers,
+    /// Build the examples and doc tests of the last release against the current crates.
+    #[command(after_help = requirements_help("git, with the full history", "3 minutes"))]
+    Released,
     /// Check the licenses, sources and advisories of all dependencies.
     #[command(after_help = requirements_help("cargo-deny, or micromamba to install it", "10 seconds"))]
     Deny {

@@ -4,12 +4,12 @@
 
 #![allow(unreachable_pub, reason = "a program exports nothing")]
 
-mod api;
 mod book;
 mod deny;
 mod layers;
 mod macos;
 mod nightly;
+mod released;
 mod test;
 mod up;
 mod verify;
@@ -30,8 +30,8 @@ fn main() -> ExitCode {
         XtaskCommand::Verify { no_tests } => verify::verify(no_tests),
         XtaskCommand::Fix => verify::fix(),
         XtaskCommand::CheckCrates(options) => verify::check_crates(options),
-        XtaskCommand::Layers { at } => layers::layers(at),
-        XtaskCommand::Api { since, new } => api::api(since, new),
+        XtaskCommand::Layers => layers::layers(),
+        XtaskCommand::Released => released::check(),
         XtaskCommand::Deny { no_advisories } => deny::deny(no_advisories),
         XtaskCommand::Book => book::book(),
         XtaskCommand::Sbom { dir } => sbom::write(&dir, None, Vec::new()),

@@ -32,7 +32,7 @@ pub fn verify(skip_tests: bool) -> Result<()> {
             workspace::run(check.env("RUSTDOCFLAGS", "-D warnings"))
         })?;
     }
-    timed("layers", || layers::layers(None))?;
+    timed("layers", layers::layers)?;
     timed("planted bugs", || {
         workspace::run(workspace::command("git apply --check").args(workspace::planted_bugs()?))
     })?;

@@ -44,7 +44,7 @@ fn unexpected_subcommand_arguments_are_rejected() {
         ["test", "--faster"],
         ["up", "--now"],
         ["layers", "all"],
-        ["api", "all"],
+        ["released", "all"],
         ["soak", "all"],
     ] {
         let output = xtask(&args);

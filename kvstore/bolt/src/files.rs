@@ -1,7 +1,5 @@
 //! File system helpers for temporary names, permissions and durable renames.
 
-#[doc(hidden)]
-pub use crate::compat::{beside, remove_if_there, uninterrupted};
 use std::{
     fs::{self, File, OpenOptions},
     io,

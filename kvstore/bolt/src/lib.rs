@@ -13,7 +13,6 @@
 #[doc(hidden)]
 pub mod cache;
 mod commit;
-mod compat;
 mod database;
 mod defragment;
 pub mod disk;
@@ -47,8 +46,6 @@ pub use self::{
 #[cfg(test)]
 mod tests;
 
-#[doc(hidden)]
-pub use crate::compat::Fit;
 use std::{io, ops::ControlFlow};
 
 /// The magic number at the start of every meta page.

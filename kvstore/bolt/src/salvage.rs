@@ -28,8 +28,6 @@ use super::{
     u64_at,
 };
 use crate::cache::Cache;
-#[doc(hidden)]
-pub use crate::compat::{Remains, VisitStray};
 
 /// Number of page headers sampled to infer the page size when neither meta page is valid.
 const SAMPLED_PAGES: u64 = 256;

@@ -112,7 +112,7 @@ fn decode_put(data: &Bytes) -> Option<Decoded> {
 }
 
 /// Returns whether an entry's payload is a v3 put. Members always encode the put as the first field.
-pub(crate) fn is_put(data: &[u8]) -> bool {
+fn is_put(data: &[u8]) -> bool {
     /// Field 4 of `InternalRaftRequest`, a message.
     const PUT: u8 = 4 << 3 | 2;
     data.first() == Some(&PUT)

@@ -117,7 +117,7 @@ impl StateMachine {
         self.metadata_changed = true;
         let auth = Arc::make_mut(&mut self.state.auth);
         let response = auth.apply(entry.index, id, request, revision, &mut self.batch)?;
-        entry.duty = token_update(request, &response, was_enabled);
+        entry.side_effect = token_update(request, &response, was_enabled);
         Ok(response)
     }
 
@@ -193,7 +193,7 @@ impl StateMachine {
             && !self.quota.has_room(used, cost)
             && !self.state.alarms.is_active(AlarmType::Nospace)
         {
-            entry.duty = Some(SideEffect::RaiseNoSpace);
+            entry.side_effect = Some(SideEffect::RaiseNoSpace);
         }
         outcome
     }
@@ -219,7 +219,7 @@ impl StateMachine {
         self.writer.compacted = revision;
         self.batch
             .put(Bucket::Meta, SCHEDULED_COMPACT, compact_row(revision));
-        entry.duty = Some(SideEffect::Compacted(revision));
+        entry.side_effect = Some(SideEffect::Compacted(revision));
         Ok(pb::CompactionResponse {
             header: header(self.writer.current),
         })

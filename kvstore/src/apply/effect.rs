@@ -116,7 +116,7 @@ impl StateMachine {
                 Arc::make_mut(membership).set_cluster_version(current, &mut self.batch);
                 write_storage_version(storage_version_row(Some(current)), &mut self.batch);
                 self.metadata_changed = true;
-                entry.duty = Some(SideEffect::ClusterVersion { previous, current });
+                entry.side_effect = Some(SideEffect::ClusterVersion { previous, current });
             }
             Effect::Attributes {
                 member,

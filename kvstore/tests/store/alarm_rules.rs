@@ -132,7 +132,7 @@ fn each_alarm_rejects_the_expected_request_kinds() {
             let is_rejected = applied.outcome == Err(error.clone());
             assert_eq!(is_rejected, rejected.contains(&name), "{kind:?} {name}");
             assert_eq!(applied.revision, 1, "a refusal consumes no revision");
-            assert_eq!(applied.duty, None);
+            assert_eq!(applied.side_effect, None);
         }
         test_store.apply_ok(alarm(Deactivate, 1, kind));
         test_store.apply_ok(internal_request(put("k", "v")));
@@ -151,7 +151,7 @@ fn a_member_over_its_quota_executes_the_request_and_asks_for_the_alarm() {
     let applied = test_store.apply(internal_request(put("k", "v")));
     assert!(applied.outcome.is_ok());
     assert_eq!(applied.revision, 2, "executed as on every member");
-    assert_eq!(applied.duty, Some(SideEffect::RaiseNoSpace));
+    assert_eq!(applied.side_effect, Some(SideEffect::RaiseNoSpace));
     assert_eq!(test_store.format_range(&request::range("k", "")), "k=v");
     // Requests that use no space, or that fail with another error, get their normal response.
     test_store.apply_ok(internal_request(delete("k", "")));
@@ -164,7 +164,7 @@ fn a_member_over_its_quota_executes_the_request_and_asks_for_the_alarm() {
     test_store.apply_ok(alarm(Activate, 1, Nospace));
     let applied = test_store.apply(internal_request(put("k", "v")));
     assert_eq!(
-        (applied.outcome, applied.duty),
+        (applied.outcome, applied.side_effect),
         (Err(ApplyError::NoSpace), None)
     );
     assert_eq!(test_store.format_range(&request::range("k", "")), "");

@@ -103,7 +103,7 @@ fn v2_requests_set_the_cluster_version_or_change_nothing() {
     let current = Version::new(3, 5, 0);
     assert_eq!(version_applied.request_id, Some(42));
     assert_eq!(
-        version_applied.duty,
+        version_applied.side_effect,
         Some(SideEffect::ClusterVersion {
             previous: None,
             current
@@ -120,7 +120,7 @@ fn v2_requests_set_the_cluster_version_or_change_nothing() {
             .try_apply_bytes(v2_request(method, path, "x"))
             .unwrap();
         assert_eq!(
-            (applied.outcome, applied.duty),
+            (applied.outcome, applied.side_effect),
             (Ok(Response::Empty), None),
             "{method}"
         );
@@ -141,7 +141,7 @@ fn lowering_the_cluster_version_notifies_the_member() {
     let previous = Some(Version::new(3, 6, 0));
     let current = Version::new(3, 5, 0);
     assert_eq!(
-        applied.duty,
+        applied.side_effect,
         Some(SideEffect::ClusterVersion { previous, current })
     );
     let downgrade_test = internal!(downgrade_version_test = DowngradeVersionTestRequest::default());
@@ -174,7 +174,7 @@ fn a_compaction_starts_immediately_and_returns_the_revision_to_wait_for() {
     test_store.put("k", "1");
     test_store.put("k", "2");
     let applied = test_store.apply(internal!(compaction = request::physical_compaction(3)));
-    assert_eq!(applied.duty, Some(SideEffect::Compacted(3)));
+    assert_eq!(applied.side_effect, Some(SideEffect::Compacted(3)));
     let reader = test_store.store.reader();
     eventually("compacted", || reader.finished_compaction() >= 3);
     assert_eq!(test_store.format_range(&request::range("k", "")), "k=2");

@@ -227,31 +227,6 @@ fn a_failed_commit_is_reported_once_and_never_retried() {
 }
 
 #[test]
-#[allow(deprecated, reason = "released")]
-fn a_put_is_applied_quickly_while_the_backlog_is_not_full() {
-    let backend = Arc::new(GatedBackend::default());
-    let config = StoreConfig {
-        backlog_bytes_max: 2 << 20,
-        ..fast_flush_config()
-    };
-    let mut test_store = TestStore::with_config(config, backend.clone());
-    let put = [4 << 3 | 2, 0];
-    assert!(test_store.store.applies_quickly(&put));
-    assert!(
-        !test_store.store.applies_quickly(&[5 << 3 | 2, 0]),
-        "a range of deletes"
-    );
-    backend.set_gate_closed(true);
-    for round in 0..3 {
-        test_store.put(&format!("k{round}"), &"x".repeat(500 << 10));
-    }
-    assert!(!test_store.store.applies_quickly(&put));
-    backend.set_gate_closed(false);
-    test_store.store.flush().unwrap();
-    assert!(test_store.store.applies_quickly(&put));
-}
-
-#[test]
 fn apply_waits_for_the_backend_when_the_backlog_is_full_and_not_before() {
     let backend = Arc::new(GatedBackend::default());
     let config = StoreConfig {

@@ -459,7 +459,7 @@ fn the_schema_version_follows_the_cluster_version() {
             }
         ));
         assert_eq!(applied.outcome, Ok(Response::Empty));
-        assert_matches!(applied.duty, Some(SideEffect::ClusterVersion { .. }));
+        assert_matches!(applied.side_effect, Some(SideEffect::ClusterVersion { .. }));
         assert_eq!(storage_version(&mut test_store).as_deref(), expected);
     }
 }

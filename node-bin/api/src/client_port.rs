@@ -145,23 +145,8 @@ pub struct Endpoint<B> {
 /// Serves a listener until `stop` is cancelled. It then stops accepting connections, asks clients to disconnect, and
 /// returns once all RPCs have finished or the shutdown timeout has elapsed.
 ///
-/// Requests are charged to the gRPC services' in-flight memory budget. A listener without gRPC services gets its own
-/// budget of the default size, which depends on the memory limit.
+/// Requests are charged to `in_flight`.
 pub async fn serve<B: ServerBackend>(
-    listener: impl Into<ListeningSocket>,
-    endpoint: Endpoint<B>,
-    options: ServerOptions,
-    stop: CancellationToken,
-) {
-    let in_flight = endpoint.grpc.as_ref().map(|grpc| grpc.in_flight.clone());
-    let in_flight = in_flight.unwrap_or_default();
-    let listener = PeerListener::Socket(listener.into());
-    serve_with_budget(in_flight, listener, endpoint, options, stop).await;
-}
-
-/// Like [`serve`], but with an explicit in-flight budget. Public for tests that supply their own connections.
-#[doc(hidden)]
-pub async fn serve_with_budget<B: ServerBackend>(
     in_flight: InFlight,
     mut listener: PeerListener,
     endpoint: Endpoint<B>,
@@ -346,7 +331,7 @@ impl<B: ServerBackend> ClientPort<B> {
         match &self.endpoint.grpc {
             Some(services) if is_grpc => {
                 let request_state = RequestState::new(&request, Traffic::for_path(path), account);
-                let request = Box::new(services.open_with_account(request, client, account));
+                let request = Box::new(services.open(request, client, account));
                 (
                     request_state,
                     RoutedRequest::Grpc(Arc::clone(services), request),

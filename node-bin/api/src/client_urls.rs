@@ -38,8 +38,6 @@ use transport_http::{ConnectionLimit, HandshakeFailures, net::Accepted, tls::Tls
 
 use crate::client_port::{self, Endpoint, Security, ServerOptions};
 
-pub use crate::compat::serve_router;
-
 /// How often a self-healing member checks whether it has been promoted from learner to voter.
 const PROMOTION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -63,7 +61,7 @@ pub struct ClientUrls {
     pub stop: CancellationToken,
     /// Whether this member bootstrapped its cluster and has been its only member ever since. If its store has never
     /// been written, it listens for members of an older cluster before it serves clients.
-    pub founded_alone: bool,
+    pub bootstrapped_alone: bool,
     /// Set to true once the member has published its attributes and, if it is self-healing, has been promoted to voter.
     pub ready: watch::Sender<bool>,
 }
@@ -101,11 +99,11 @@ impl ClientUrls {
             .iter()
             .map(|listener| Announcement::new(listener, "http"));
         let announcements: Vec<_> = client_announcements.chain(http_announcements).collect();
-        let gate = self.gate();
+        let gate = self.services.gate.clone();
         self.stop
             .run_until_cancelled(gate.wait_until_unblocked())
             .await;
-        if self.founded_alone {
+        if self.bootstrapped_alone {
             let listen_future = bootstrap_guard::listen(&self.member);
             self.stop.run_until_cancelled(listen_future).await;
         }
@@ -171,7 +169,6 @@ impl ClientUrls {
     }
 
     /// Serves plaintext gRPC on connections that the embedding program has accepted.
-    #[doc(hidden)]
     pub fn serve_connections(&self, accepted_rx: mpsc::Receiver<Accepted>) {
         let endpoint = Endpoint {
             grpc: Some(self.services.clone()),
@@ -245,7 +242,7 @@ impl ClientUrls {
         endpoint: Endpoint<RunningMember>,
         options: ServerOptions,
     ) {
-        self.tasks.spawn(client_port::serve_with_budget(
+        self.tasks.spawn(client_port::serve(
             self.services.in_flight.clone(),
             listener,
             endpoint,
@@ -254,13 +251,9 @@ impl ClientUrls {
         ));
     }
 
-    fn gate(&self) -> Arc<ReadinessGate> {
-        self.services.gate.get().cloned().unwrap_or_default()
-    }
-
     fn endpoints(&self) -> Endpoints<GatedMember> {
         let member = self.member.clone();
-        let gate = self.gate();
+        let gate = self.services.gate.clone();
         Endpoints {
             state: Arc::new(GatedMember { member, gate }),
             metrics: self.metrics.clone(),
@@ -342,8 +335,7 @@ async fn mark_secure(mut request: Request) -> Request {
 
 /// Serves an HTTP router without gRPC until the future is dropped. The future is boxed so that calling crates do not
 /// instantiate the client port's generic code again.
-#[doc(hidden)]
-pub fn serve_router_with_budget(
+pub fn serve_router(
     in_flight: InFlight,
     listener: TcpListener,
     http: Router,
@@ -357,7 +349,7 @@ pub fn serve_router_with_budget(
     };
     let socket = PeerListener::Socket(listener.into());
     let stop = CancellationToken::new();
-    client_port::serve_with_budget(in_flight, socket, endpoint, options, stop).boxed()
+    client_port::serve(in_flight, socket, endpoint, options, stop).boxed()
 }
 
 /// A client address to announce in the log.

@@ -11,10 +11,10 @@ use futures_util::{
     future::{BoxFuture, join_all},
 };
 use http::{HeaderValue, StatusCode};
+use node_admission::in_flight::InFlight;
 use node_config::Config;
 use node_go::http::{JSON, TEXT, build_response, error, redirect_to_clean_path};
-use node_host::listen::ClientListener;
-use node_lifecycle::Healer;
+use node_host::listen::{ClientListener, PeerListener};
 use node_member_core::server::RunningMember;
 use node_telemetry::metrics::{self, Metrics};
 use tokio_util::sync::CancellationToken;
@@ -25,19 +25,7 @@ use crate::client_port::{self, Endpoint, Security, ServerOptions};
 /// Maximum number of open probe connections.
 const CONNECTIONS_MAX: usize = 64;
 
-/// Serves probes and metrics until `stop` is cancelled.
-pub fn serve(
-    listeners: Vec<ClientListener>,
-    (config, tls): (&Config, Option<Tls>),
-    (healer, metrics): (Arc<Healer>, Metrics),
-    stop: CancellationToken,
-) -> BoxFuture<'static, ()> {
-    let status = Arc::new(move || format!("healing: {}", healer.step()));
-    serve_status(listeners, (config, tls), status, metrics, stop)
-}
-
-/// Like [`serve`], but `status` says what the process is waiting for.
-#[doc(hidden)]
+/// Serves probes and metrics until `stop` is canceled. `status` says what the process is waiting for.
 pub fn serve_status(
     listeners: Vec<ClientListener>,
     (config, tls): (&Config, Option<Tls>),
@@ -61,7 +49,15 @@ pub fn serve_status(
                 None => Security::Plain,
             },
         };
-        client_port::serve(listener.socket, endpoint, options.clone(), stop.clone()).boxed()
+        let socket = PeerListener::Socket(listener.socket.into());
+        client_port::serve(
+            InFlight::default(),
+            socket,
+            endpoint,
+            options.clone(),
+            stop.clone(),
+        )
+        .boxed()
     });
     join_all(servers.collect::<Vec<_>>()).map(drop).boxed()
 }

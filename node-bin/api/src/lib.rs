@@ -9,9 +9,7 @@
 
 pub mod client_port;
 pub mod client_urls;
-mod compat;
 pub mod healing_probes;
-#[doc(hidden)]
 pub mod internal;
 pub mod local_client;
 
@@ -21,8 +19,6 @@ pub mod grpc {
         auth, check, client_context, cluster, error, frames, health, kv, lease, long_work,
         maintenance, methods, metrics, record, request, response, rpc, services, stream, watch,
     };
-    #[doc(hidden)]
-    pub use node_grpc::{call, caller};
 }
 
 /// HTTP endpoints for clients and probes.

@@ -124,7 +124,6 @@ impl Identities {
     }
 
     /// Adds further keys.
-    #[doc(hidden)]
     pub fn add(&mut self, other: Identities) {
         self.0.extend(other.0);
     }

@@ -58,7 +58,6 @@ impl Info {
 
     /// Identifies the Raft log that the history copies. Only histories of one lineage can be compared, joined, or replace each
     /// other, because a recovery keeps the cluster ID and starts another log.
-    #[doc(hidden)]
     pub fn lineage(&self) -> (u64, Epoch) {
         (self.cluster_id, Epoch(self.epoch))
     }

@@ -11,7 +11,6 @@ mod scratch;
 mod segment;
 mod sender;
 
-#[doc(hidden)]
 pub use self::{
     archive::{
         Archive, Comparison, ComparisonResult, ExportedSnapshot, History, Progress, Removal,

@@ -214,7 +214,6 @@ impl Sender {
     }
 
     /// Sets the source of the current Raft term, from which each history learns whether the cluster was recovered.
-    #[doc(hidden)]
     pub fn with_term(mut self, term: impl Fn() -> u64 + Send + Sync + 'static) -> Sender {
         self.term = Box::new(term);
         self

@@ -14,7 +14,6 @@ use std::cmp::Reverse;
 
 use crate::{
     cluster::Cluster,
-    details::Context,
     finding::{Collector, Finding, Level, NotPossible, Report},
 };
 
@@ -71,7 +70,6 @@ pub fn check_ids() -> impl Iterator<Item = &'static str> {
 
 impl Finding {
     /// The page of the manual that covers this finding, without its extension.
-    #[doc(hidden)]
     pub fn runbook(&self) -> &'static str {
         let check = CHECKS.iter().find(|(id, ..)| *id == self.id);
         match check {
@@ -86,18 +84,9 @@ impl Finding {
 
 /// Runs the checks whose ID satisfies `is_wanted`.
 pub fn examine(cluster: &Cluster, is_wanted: impl Fn(&str) -> bool) -> Report {
-    run_checks_with_context(cluster, &Context::default(), is_wanted)
-}
-
-/// Like [`examine`], but also uses the additional data in `context`.
-pub fn run_checks_with_context(
-    cluster: &Cluster,
-    context: &Context,
-    is_wanted: impl Fn(&str) -> bool,
-) -> Report {
     let mut report = Report::default();
     for (id, check, _) in CHECKS.into_iter().filter(|(id, ..)| is_wanted(id)) {
-        let mut collector = Collector::new(id, context);
+        let mut collector = Collector::new(id);
         if cluster.unlisted.is_none() || !CHECKS_NEEDING_MEMBER_LIST.contains(&id) {
             check(cluster, &mut collector);
         }
@@ -111,7 +100,7 @@ pub fn run_checks_with_context(
         report.findings.append(&mut collector.findings);
         if !collector.incomplete_reasons.is_empty() {
             let reason = collector.incomplete_reason();
-            report.not_possible.push(NotPossible { id, why: reason });
+            report.not_possible.push(NotPossible { id, reason });
         }
     }
     report

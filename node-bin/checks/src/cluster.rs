@@ -1,8 +1,10 @@
 //! The state of a cluster as seen by an observer, which is either `doctor` or the member serving the console.
 
+use std::collections::BTreeMap;
+
 use crate::{
     histogram::{Histogram, Tail},
-    reading::{Alarm, Kind, Link, Reading},
+    reading::{Alarm, Kind, Link, Reading, Validity},
     text::{NAME_CHARS_MAX, printable},
 };
 
@@ -14,8 +16,13 @@ pub(crate) const LINK_IDLE_TIMEOUT: f64 = 4.0;
 pub struct Cluster {
     /// All members in the member list.
     pub members: Vec<Member>,
-    /// Endpoints given to the observer at which a member responded that is not in `members`.
-    pub strangers: Vec<String>,
+    /// Endpoints given to the observer at which a member responded that is not in `members`, each with its revision if
+    /// it reported one.
+    pub foreign_endpoints: Vec<(String, Option<f64>)>,
+    /// The observer's own certificates, keyed by command-line option.
+    pub certificates: BTreeMap<String, Validity>,
+    /// The observer's Unix time.
+    pub at: f64,
     /// Why the member list could not be fetched. If set, `members` only contains the members at the observer's
     /// endpoints.
     pub unlisted: Option<String>,
@@ -33,9 +40,9 @@ pub struct Member {
     /// Whether the member was added but has never started.
     pub is_unstarted: bool,
     /// Why the member did not respond.
-    pub silent: Option<String>,
+    pub unreachable: Option<String>,
     /// Why the member's metrics could not be read.
-    pub unread: Option<String>,
+    pub scrape_error: Option<String>,
     /// Why only the member's metrics are available, and not its status.
     pub no_status: Option<String>,
     /// A reading taken a few seconds earlier.
@@ -47,8 +54,10 @@ pub struct Member {
     /// A lower bound on the member's clock skew relative to the observer, in seconds. Negative if the member's clock is
     /// behind.
     pub clock_ahead: Option<f64>,
-    /// Seconds until the member's client-facing certificate expires; infinite without TLS.
-    pub certificate_left: Option<f64>,
+    /// The certificates that the member presented in TLS handshakes, keyed by the flag that configures them.
+    pub presented_certificates: BTreeMap<String, Validity>,
+    /// Whether the observer has collected all the certificates that it can.
+    pub has_all_certificates: bool,
     /// Whether other machines can access the member without a certificate or credentials.
     pub is_open: Option<bool>,
     /// The hash of the member's data, or the reason why it is unavailable. `None` if hashes were not requested.
@@ -180,7 +189,7 @@ impl Cluster {
         member: &'a Member,
     ) -> impl Iterator<Item = &'a Member> {
         let members = self.members.iter();
-        members.filter(|other| other.id != member.id && other.answers())
+        members.filter(|other| other.id != member.id && other.responds())
     }
 
     /// Whether `member` responds to the observer but has no contact with the other responding members.
@@ -204,14 +213,14 @@ impl Cluster {
     /// Whether the member is connected to the cluster. A disconnected member gets a single finding, and its links are
     /// not checked individually.
     pub(crate) fn is_connected(&self, member: &Member) -> bool {
-        member.answers() && self.is_cut_off(member) != Some(true) && !member.lists_no_peers(self)
+        member.responds() && self.is_cut_off(member) != Some(true) && !member.lists_no_peers(self)
     }
 }
 
 impl Member {
     /// Whether the member is running and responded to the observer.
-    pub fn answers(&self) -> bool {
-        !self.is_unstarted && self.silent.is_none()
+    pub fn responds(&self) -> bool {
+        !self.is_unstarted && self.unreachable.is_none()
     }
 
     /// Returns the member's two readings, unless it restarted between them.
@@ -224,8 +233,19 @@ impl Member {
         value(self.now.as_ref()?)
     }
 
+    /// The member's certificates by flag. A presented certificate takes precedence over the metrics.
+    pub(crate) fn certificates(&self) -> BTreeMap<&String, &Validity> {
+        let reported = self.now.iter().flat_map(|now| &now.certificates);
+        reported.chain(&self.presented_certificates).collect()
+    }
+
+    /// Whether the member runs with `--self-heal`.
+    pub(crate) fn can_heal(&self) -> bool {
+        self.now.as_ref().is_some_and(|now| now.can_heal)
+    }
+
     pub(crate) fn is_node_bin(&self) -> bool {
-        self.value(|now| now.kind) == Some(Kind::Ours)
+        self.value(|now| now.kind) == Some(Kind::NodeBin)
     }
 
     pub(crate) fn is_leader(&self) -> bool {

@@ -4,7 +4,6 @@ use serde::Serialize;
 
 use crate::{
     cluster::{Cluster, Member},
-    details::Context,
     histogram::Tail,
     text::{list, time},
 };
@@ -61,7 +60,8 @@ pub struct NotPossible {
     /// The ID of the check.
     pub id: &'static str,
     /// The reason.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
 }
 
 /// The results of running a set of checks.
@@ -90,7 +90,6 @@ impl Report {
 
     /// Whether an absence of findings means that the cluster is healthy. This is the case only if each of the main
     /// checks that ran, such as `quorum` and `leader`, was able to evaluate every member.
-    #[doc(hidden)]
     pub fn is_conclusive(&self) -> bool {
         let mut incomplete = self.not_possible.iter();
         !self.is_blind() && !incomplete.any(|check| ESSENTIAL_CHECKS.contains(&check.id))
@@ -136,18 +135,16 @@ impl Finding {
 const TOO_LITTLE_DATA: &str = "too little activity or too few metrics to evaluate ";
 
 /// Collects the results of one check.
-pub(crate) struct Collector<'a> {
+pub(crate) struct Collector {
     id: &'static str,
-    pub context: &'a Context,
     pub findings: Vec<Finding>,
     pub incomplete_reasons: Vec<String>,
 }
 
-impl<'a> Collector<'a> {
-    pub(crate) fn new(id: &'static str, context: &'a Context) -> Collector<'a> {
+impl Collector {
+    pub(crate) fn new(id: &'static str) -> Collector {
         Collector {
             id,
-            context,
             findings: Vec::new(),
             incomplete_reasons: Vec::new(),
         }
@@ -213,7 +210,7 @@ impl<'a> Collector<'a> {
     /// Records that a member could not be evaluated.
     pub(crate) fn mark_missing_data(&mut self, member: &Member) {
         let name = &member.name;
-        self.mark_incomplete(match (&member.silent, &member.unread) {
+        self.mark_incomplete(match (&member.unreachable, &member.scrape_error) {
             (Some(_), _) => format!("{name} does not respond"),
             (_, Some(_)) if member.now.is_none() => format!("{name} cannot be reached from here"),
             (_, Some(_)) => format!("the metrics of {name} cannot be read"),
@@ -242,7 +239,7 @@ impl<'a> Collector<'a> {
     pub(crate) fn for_each_member(
         &mut self,
         cluster: &Cluster,
-        mut evaluate: impl FnMut(&mut Collector<'a>, &Member) -> Option<()>,
+        mut evaluate: impl FnMut(&mut Collector, &Member) -> Option<()>,
     ) {
         for member in cluster.started() {
             if evaluate(self, member).is_none() {

@@ -12,7 +12,6 @@
 
 mod checks;
 mod cluster;
-mod details;
 mod finding;
 mod histogram;
 pub mod limits;
@@ -22,19 +21,13 @@ mod scrape;
 #[cfg(test)]
 mod tests;
 pub mod text;
+mod traffic;
 
 pub use self::{
     checks::{check_ids, examine},
     cluster::{Cluster, Hash, Member, Window},
     finding::{Evidence, Finding, Level, NotPossible, Report},
     histogram::Histogram,
-    reading::{Alarm, Kind, Link, Reading},
-    restart::{Answer, Restart, may_restart},
-};
-// For `doctor` and the console only.
-#[doc(hidden)]
-pub use self::{
-    checks::run_checks_with_context,
-    details::{Context, Details, ExtraMetrics, Validity},
-    restart::may_restart_in,
+    reading::{Alarm, Kind, Link, Reading, Validity},
+    restart::{Restart, Verdict, may_restart},
 };

@@ -12,15 +12,18 @@ use crate::{histogram::Histogram, text::printable};
 pub(crate) const ENTRIES_MAX: usize = 32;
 /// Maximum length of a string in a reading, in characters. Longer strings are truncated.
 const STRING_CHARS_MAX: usize = 32;
+/// Maximum length of a prefix or flag name, in characters. Longer names are truncated.
+const NAME_CHARS_MAX: usize = 100;
 
 /// The server implementation that a member runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
 pub enum Kind {
     /// node-bin.
-    Ours,
+    #[serde(rename = "ours")]
+    NodeBin,
     /// Upstream etcd.
-    Go,
+    #[serde(rename = "go")]
+    Etcd,
 }
 
 /// An active cluster alarm.
@@ -54,7 +57,8 @@ pub struct Reading {
     pub applied: Option<f64>,
     pub pending: Option<f64>,
     /// The fault that makes a node-bin member unhealthy, if any.
-    pub trouble: Option<String>,
+    #[serde(rename = "trouble")]
+    pub fault: Option<String>,
     pub is_behind: bool,
     pub alarms: Vec<Alarm>,
     /// Whether a cluster downgrade is in progress. This cannot be read from metrics.
@@ -95,6 +99,51 @@ pub struct Reading {
     pub snapshots_in_flight: Option<f64>,
     /// Links to peers, keyed by peer ID.
     pub links: BTreeMap<String, Link>,
+
+    /// Bytes of Raft messages received, keyed by sender ID. Link heartbeats are counted under ID 0.
+    pub(crate) received_from: BTreeMap<String, f64>,
+    pub certificates: BTreeMap<String, Validity>,
+    pub(crate) prefixes: BTreeMap<String, Prefix>,
+    /// Whether the member runs with `--self-heal`.
+    pub(crate) can_heal: bool,
+    pub(crate) heal_step: Option<String>,
+    pub(crate) is_heal_denied: bool,
+    pub(crate) heals: f64,
+    /// Whether the cluster's membership differs from the member's members file. `None` without `--members-file`.
+    pub(crate) list_differs: Option<bool>,
+    /// What prevents the cluster from matching the members file: the reason, and the name of the member concerned.
+    pub(crate) list_blocker: Option<[String; 2]>,
+    /// Whether `--auto-defrag` is enabled. `None` for etcd members.
+    pub(crate) auto_defrag: Option<bool>,
+    /// The Unix time up to which the continuous backup covers writes. It is set only with `--backup-url`, and is 0
+    /// until the first base snapshot is stored.
+    pub(crate) backup_covered: Option<f64>,
+    pub(crate) pending_events: Option<f64>,
+    pub(crate) watch_requests: Option<f64>,
+    /// Requests that admission control has rejected. This and the next two fields are zero for etcd members.
+    pub(crate) rejected: f64,
+    /// Requests that admission control is holding back now.
+    pub(crate) waiting: f64,
+    /// Total seconds for which requests were held back.
+    pub(crate) waited: f64,
+}
+
+/// The validity period of a certificate, in Unix time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Validity {
+    /// The certificate's `notBefore` time.
+    pub begin: f64,
+    /// The certificate's `notAfter` time.
+    pub end: f64,
+}
+
+/// The usage and limit of one `--quota-prefix` prefix.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Prefix {
+    pub bytes: f64,
+    pub limit: Option<f64>,
+    pub refusals: f64,
 }
 
 /// One member's view of its link to a peer.
@@ -133,7 +182,7 @@ impl Reading {
     /// Bounds the size of a reading received from another process, and makes its strings [printable].
     pub fn bounded(mut self) -> Reading {
         let sanitize = |text: &mut String| *text = printable(&*text, STRING_CHARS_MAX);
-        let texts = [&mut self.id, &mut self.version, &mut self.trouble];
+        let texts = [&mut self.id, &mut self.version, &mut self.fault];
         texts.into_iter().flatten().for_each(sanitize);
         self.alarms.truncate(ENTRIES_MAX);
         for alarm in &mut self.alarms {
@@ -147,6 +196,13 @@ impl Reading {
             &mut self.request_time,
         ];
         histograms.into_iter().for_each(Histogram::truncate);
+        bound_names(&mut self.received_from);
+        bound_names(&mut self.certificates);
+        bound_names(&mut self.prefixes);
+        let names = self.list_blocker.iter_mut().flatten();
+        for name in names.chain(&mut self.heal_step) {
+            *name = printable(&*name, NAME_CHARS_MAX);
+        }
         bound(&mut self.links);
         for link in self.links.values_mut() {
             link.round_trip.truncate();
@@ -164,4 +220,11 @@ impl Reading {
 fn bound<T>(map: &mut BTreeMap<String, T>) {
     let entries = std::mem::take(map).into_iter().take(ENTRIES_MAX);
     map.extend(entries.map(|(key, value)| (printable(key, STRING_CHARS_MAX), value)));
+}
+
+/// Like [`bound`], for longer keys that have already been escaped once.
+fn bound_names<T>(map: &mut BTreeMap<String, T>) {
+    let entries = std::mem::take(map).into_iter().take(ENTRIES_MAX);
+    let sanitize = |key: String| printable(key, NAME_CHARS_MAX).replace(r"\\", r"\");
+    map.extend(entries.map(|(key, value)| (sanitize(key), value)));
 }

@@ -4,7 +4,6 @@ use serde::Serialize;
 
 use crate::{
     cluster::{Cluster, Member},
-    details::Context,
     limits,
     text::{list, time},
 };
@@ -12,7 +11,7 @@ use crate::{
 /// The verdict of the restart check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Answer {
+pub enum Verdict {
     /// The remaining members still form a quorum.
     Yes,
     /// Writes would stop, or a snapshot transfer would be aborted.
@@ -25,40 +24,30 @@ pub enum Answer {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Restart {
     /// The verdict.
-    pub answer: Answer,
+    #[serde(rename = "answer")]
+    pub verdict: Verdict,
     /// A human-readable explanation.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
 }
 
 /// Checks whether `member` can be stopped safely. The other voters must form a quorum of healthy, up-to-date members
 /// that have not just started and can elect a leader, and no snapshot may be in flight.
 pub fn may_restart(cluster: &Cluster, member: &Member) -> Restart {
-    may_restart_in(cluster, &Context::default(), member)
-}
-
-/// Like [`may_restart`], but also uses the additional data in `context`.
-pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> Restart {
-    let restart = |verdict, reason| Restart {
-        answer: verdict,
-        why: reason,
-    };
+    let restart = |verdict, reason| Restart { verdict, reason };
     let mut members = cluster.members.iter();
     if let Some(busy_member) =
         members.find(|peer| peer.value(|now| now.snapshots_in_flight) > Some(0.0))
     {
         return restart(
-            Answer::No,
+            Verdict::No,
             format!("{} is sending or receiving a snapshot.", busy_member.name),
         );
     }
     let has_expired_certificate = |peer: &&Member| {
-        let details = context.details(peer);
-        let mut certificates = details
-            .now
-            .certificates
-            .iter()
-            .chain(&details.presented_certificates);
-        certificates.any(|(flag, validity)| flag.starts_with("peer-") && validity.end < context.at)
+        let reported = peer.now.iter().flat_map(|now| &now.certificates);
+        let mut certificates = reported.chain(&peer.presented_certificates);
+        certificates.any(|(flag, validity)| flag.starts_with("peer-") && validity.end < cluster.at)
     };
     let expired_members = list(
         cluster
@@ -71,11 +60,11 @@ pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> 
         let reason = format!(
             "A peer certificate of {expired_members} has expired, so new connections would fail. Renew it first."
         );
-        return restart(Answer::No, reason);
+        return restart(Verdict::No, reason);
     }
     if member.is_learner {
         return restart(
-            Answer::Yes,
+            Verdict::Yes,
             "A learner does not count toward the quorum.".into(),
         );
     }
@@ -83,7 +72,7 @@ pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> 
     let mut unknown = Vec::new();
     let mut blockers = Vec::new();
     for voter in cluster.voters().filter(|voter| voter.id != member.id) {
-        match blocker(cluster, context, voter) {
+        match blocker(cluster, voter) {
             None => unknown.push(&voter.name),
             Some(None) => ready.push(voter),
             Some(Some(blocker)) => blockers.push(format!(" {} {blocker}.", voter.name)),
@@ -96,7 +85,7 @@ pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> 
         let leader_stays = cluster
             .leader()
             .is_some_and(|leader| leader.id != member.id);
-        if !leader_stays && let Some(failure) = check_election(cluster, context, &ready, majority) {
+        if !leader_stays && let Some(failure) = check_election(cluster, &ready, majority) {
             return failure;
         }
         let ready = ready.iter().map(|voter| &voter.name);
@@ -105,12 +94,12 @@ pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> 
             false => "",
         };
         restart(
-            Answer::Yes,
+            Verdict::Yes,
             format!("{} still form a quorum.{transfer_note}", list(ready)),
         )
     } else if ready.len() + unknown.len() >= majority {
         restart(
-            Answer::Unknown,
+            Verdict::Unknown,
             format!(
                 "The metrics of {} cannot be read, or the leader has just changed.",
                 list(unknown)
@@ -120,7 +109,7 @@ pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> 
         let remaining = ready.len() + unknown.len();
         let blockers = blockers.concat();
         restart(
-            Answer::No,
+            Verdict::No,
             format!(
                 "A quorum needs {majority} of the voting members, but {remaining} would be ready.{blockers}"
             ),
@@ -130,12 +119,7 @@ pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> 
 
 /// Returns why the `ready` voters might fail to elect a leader, if there is any doubt. A candidate needs working links
 /// to a quorum.
-fn check_election(
-    cluster: &Cluster,
-    context: &Context,
-    ready: &[&Member],
-    majority: usize,
-) -> Option<Restart> {
+fn check_election(cluster: &Cluster, ready: &[&Member], majority: usize) -> Option<Restart> {
     let pairs = || {
         let pairs = ready
             .iter()
@@ -147,13 +131,13 @@ fn check_election(
             let candidate_links =
                 pairs().filter(|(a, b)| candidate.id == a.id || candidate.id == b.id);
             1 + candidate_links
-                .filter(|(a, b)| is_usable(is_linked(cluster, context, a, b)))
+                .filter(|(a, b)| is_usable(is_linked(cluster, a, b)))
                 .count()
                 >= majority
         })
     };
     let pair_names = |state: Option<bool>| {
-        let pairs = pairs().filter(|(a, b)| is_linked(cluster, context, a, b) == state);
+        let pairs = pairs().filter(|(a, b)| is_linked(cluster, a, b) == state);
         let pairs = pairs.map(|(a, b)| format!("{} and {}", a.name, b.name));
         pairs.collect::<Vec<_>>().join("; ")
     };
@@ -165,22 +149,19 @@ fn check_election(
              {}. Try `etcdctl doctor --sample=20s --restart`, and test each member's peer URL from the other's machine.",
             pair_names(None)
         );
-        (Answer::Unknown, reason)
+        (Verdict::Unknown, reason)
     } else {
         let reason = format!(
             "The remaining members could not elect a leader, because there is no link between {}.",
             pair_names(Some(false))
         );
-        (Answer::No, reason)
+        (Verdict::No, reason)
     };
-    Some(Restart {
-        answer: verdict,
-        why: reason,
-    })
+    Some(Restart { verdict, reason })
 }
 
 /// Whether two followers can reach each other, or `None` if this cannot be confirmed.
-fn is_linked(cluster: &Cluster, context: &Context, a: &Member, b: &Member) -> Option<bool> {
+fn is_linked(cluster: &Cluster, a: &Member, b: &Member) -> Option<bool> {
     let is_active = |from: &Member, to: &Member| {
         from.value(|now| Some(now.links.get(&to.id)?.is_active)) == Some(true)
     };
@@ -191,15 +172,15 @@ fn is_linked(cluster: &Cluster, context: &Context, a: &Member, b: &Member) -> Op
     // heartbeats must confirm it.
     let is_confirmed = a.is_node_bin()
         || b.is_node_bin()
-        || (context.receives_all_heartbeats(cluster, a) == Some(true)
-            && context.receives_all_heartbeats(cluster, b) == Some(true));
+        || (cluster.receives_all_heartbeats(a) == Some(true)
+            && cluster.receives_all_heartbeats(b) == Some(true));
     is_confirmed.then_some(true)
 }
 
 /// Checks whether `voter` can be counted toward the remaining quorum. Returns `Some(None)` if it can,
 /// `Some(Some(reason))` if it cannot, and `None` if there is not enough data.
-fn blocker(cluster: &Cluster, context: &Context, voter: &Member) -> Option<Option<String>> {
-    if !voter.answers() {
+fn blocker(cluster: &Cluster, voter: &Member) -> Option<Option<String>> {
+    if !voter.responds() {
         return Some(Some("does not respond".into()));
     }
     if cluster.is_corrupt(voter) {
@@ -225,8 +206,8 @@ fn blocker(cluster: &Cluster, context: &Context, voter: &Member) -> Option<Optio
         // node-bin closes a dead link within seconds, so its link status can be trusted. An etcd leader's status is
         // trusted only if it shows the link as inactive.
         let link_status = (leader.is_node_bin() || !is_active).then_some(is_active);
-        context
-            .leader_receives_from(cluster, voter)
+        cluster
+            .leader_receives_from(voter)
             .map(|reaches_leader| reaches_leader && is_active)
             .or(link_status)
     };
@@ -234,7 +215,7 @@ fn blocker(cluster: &Cluster, context: &Context, voter: &Member) -> Option<Optio
         Some("has no contact with the leader".into())
     } else if !reaches_leader()? {
         Some("is not getting through to the leader".into())
-    } else if now.trouble.is_some() {
+    } else if now.fault.is_some() {
         Some("is unhealthy".into())
     } else if is_lagging || lag >= limits::LAG {
         Some(format!("is {lag} entries behind"))

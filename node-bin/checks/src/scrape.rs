@@ -4,18 +4,20 @@
 
 use std::collections::BTreeMap;
 
+use kvstore_pb::key_text::escaped;
+
 use crate::reading::{Alarm, ENTRIES_MAX, Kind, Link, Reading};
 
 /// One sample line in the Prometheus text format.
-pub(crate) struct Sample<'a> {
-    pub name: &'a str,
+struct Sample<'a> {
+    name: &'a str,
     /// The text between the braces.
     labels: &'a str,
-    pub value: f64,
+    value: f64,
 }
 
 /// Iterates over the samples in `/metrics` output.
-pub(crate) fn samples(text: &str) -> impl Iterator<Item = Sample<'_>> {
+fn samples(text: &str) -> impl Iterator<Item = Sample<'_>> {
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     lines.filter_map(Sample::parse)
 }
@@ -36,7 +38,7 @@ impl<'a> Sample<'a> {
     }
 
     /// Returns the value of a label, without unescaping it.
-    pub(crate) fn label(&self, label_name: &str) -> Option<&'a str> {
+    fn label(&self, label_name: &str) -> Option<&'a str> {
         let mut is_escaped = false;
         let mut parts = self.labels.split(move |char| {
             let is_quote = char == '"' && !is_escaped;
@@ -54,7 +56,7 @@ impl<'a> Sample<'a> {
 }
 
 /// Decodes the escape sequences in a label value, which stand for a backslash, a quote or a line feed.
-pub(crate) fn unescape_label(value: &str) -> String {
+fn unescape_label(value: &str) -> String {
     let parts = value.split(r"\\");
     let parts = parts.map(|part| part.replace(r"\n", "\n").replace("\\\"", "\""));
     parts.collect::<Vec<_>>().join(r"\")
@@ -71,17 +73,77 @@ impl Reading {
     pub fn from_metrics(text: &str, at: f64) -> Option<Reading> {
         let mut reading = Reading {
             at,
-            kind: Some(Kind::Go),
+            kind: Some(Kind::Etcd),
             ..Reading::default()
         };
+        reading.add_metrics(text);
+        reading.has_leader.map(|_| reading.bounded())
+    }
+
+    pub(crate) fn add_metrics(&mut self, text: &str) {
         for sample in samples(text) {
             // Each of the following methods ignores the samples that it does not recognize.
-            reading.add_sum(&sample);
-            reading.add_state(&sample);
-            reading.add_duration(&sample);
-            reading.add_to_link(&sample);
+            self.add_sum(&sample);
+            self.add_state(&sample);
+            self.add_duration(&sample);
+            self.add_to_link(&sample);
+            self.add_feature(&sample);
         }
-        reading.has_leader.map(|_| reading.bounded())
+    }
+
+    fn add_feature(&mut self, sample: &Sample) -> Option<()> {
+        fn entry<'a, T: Default>(
+            map: &'a mut BTreeMap<String, T>,
+            key: Option<&str>,
+        ) -> Option<&'a mut T> {
+            let key = key.filter(|key| map.len() < ENTRIES_MAX || map.contains_key(*key))?;
+            Some(map.entry(key.into()).or_default())
+        }
+        let value = sample.value;
+        let label = |name| sample.label(name);
+        let prefix = || label("prefix").map(|text| escaped(unescape_label(text)));
+        match sample.name {
+            "etcd_network_peer_received_bytes_total" => {
+                *entry(&mut self.received_from, label("From"))? += value
+            }
+            "node_bin_certificate_not_before_timestamp_seconds" => {
+                entry(&mut self.certificates, label("flag"))?.begin = value
+            }
+            "node_bin_certificate_not_after_timestamp_seconds" => {
+                entry(&mut self.certificates, label("flag"))?.end = value
+            }
+            "node_bin_prefix_bytes" => {
+                entry(&mut self.prefixes, prefix().as_deref())?.bytes = value
+            }
+            "node_bin_prefix_limit_bytes" => {
+                entry(&mut self.prefixes, prefix().as_deref())?.limit = Some(value)
+            }
+            "node_bin_prefix_refusals_total" => {
+                entry(&mut self.prefixes, prefix().as_deref())?.refusals = value
+            }
+            "node_bin_heal_step" => {
+                self.can_heal = true;
+                self.heal_step = Some(label("step").filter(|_| value > 0.0)?.into());
+            }
+            "node_bin_members_file_differs" => self.list_differs = Some(value > 0.0),
+            "node_bin_members_file_blocked" if value > 0.0 => {
+                self.list_blocker =
+                    Some([label("reason")?, label("member").unwrap_or_default()].map(Into::into));
+            }
+            "node_bin_in_flight_refused_total" => self.rejected += value,
+            "node_bin_in_flight_waiting" => self.waiting += value,
+            "node_bin_in_flight_wait_duration_seconds_sum" => self.waited += value,
+            "node_bin_heal_denied" => self.is_heal_denied = value > 0.0,
+            "node_bin_heals_total" => self.heals += value,
+            "node_bin_backup_covered_timestamp_seconds" => self.backup_covered = Some(value),
+            "node_bin_auto_defrag" => self.auto_defrag = Some(value > 0.0),
+            "etcd_debugging_mvcc_pending_events_total" => self.pending_events = Some(value),
+            "grpc_server_msg_received_total" if label("grpc_method")? == "Watch" => {
+                self.watch_requests = Some(value)
+            }
+            _ => {}
+        }
+        Some(())
     }
 
     fn add_sum(&mut self, sample: &Sample) {
@@ -130,8 +192,8 @@ impl Reading {
             "etcd_server_is_leader" => self.is_leader = Some(is_set),
             "etcd_server_id" if is_set => self.id = label("server_id"),
             "etcd_server_version" if is_set => self.version = label("server_version"),
-            "raft_node_behind" => (self.kind, self.is_behind) = (Some(Kind::Ours), is_set),
-            "raft_node_trouble" if is_set => self.trouble = label("cause"),
+            "raft_node_behind" => (self.kind, self.is_behind) = (Some(Kind::NodeBin), is_set),
+            "raft_node_trouble" if is_set => self.fault = label("cause"),
             "etcd_debugging_server_alarms" if is_set && self.alarms.len() < ENTRIES_MAX => {
                 let alarm = label("server_id").zip(label("alarm_type"));
                 self.alarms

@@ -1,7 +1,7 @@
 //! Tests each check on a cluster that is healthy except for one fault. `cargo xtask monitoring doctor` tests with real
 //! faults.
 
-mod details;
+mod advice;
 
 use crate::{Level::*, *};
 
@@ -22,7 +22,7 @@ fn observe(histogram: &mut Histogram, count: f64, seconds: f64) {
 fn reading(id: &str, age: f64) -> Reading {
     let mut reading = Reading {
         at: START + age,
-        kind: Some(Kind::Ours),
+        kind: Some(Kind::NodeBin),
         version: Some("3.6.0".into()),
         started: Some(START),
         has_leader: Some(true),
@@ -65,11 +65,14 @@ fn healthy_cluster() -> Cluster {
         now: Some(reading(id, 7210.0)),
         listed: Some(IDS.map(Into::into).into()),
         clock_ahead: Some(0.0),
-        certificate_left: Some(f64::INFINITY),
+        has_all_certificates: true,
         is_open: Some(false),
         ..Member::default()
     };
-    Cluster::new(IDS.map(member).into())
+    Cluster {
+        at: START + 7210.0,
+        ..Cluster::new(IDS.map(member).into())
+    }
 }
 
 fn latest_reading(cluster: &mut Cluster, index: usize) -> &mut Reading {
@@ -91,7 +94,7 @@ fn link<'a>(reading: &'a mut Reading, to: &str) -> &'a mut Link {
 
 fn make_unreachable(cluster: &mut Cluster, index: usize) {
     let member = &mut cluster.members[index];
-    member.silent = Some("refused".into());
+    member.unreachable = Some("refused".into());
     member.before = None;
     member.now = None;
 }
@@ -136,8 +139,8 @@ const CASES: &[(Fault, Expected)] = &[
     (|c| { make_unreachable(c, 0); make_unreachable(c, 1); update_member(c, 2, |r| r.has_leader = Some(false)) },
         &[("reach", Problem, "na"), ("reach", Problem, "nb"), ("quorum", Problem, ""), ("leader", Problem, "")]),
     (|c| c.members[2].listed = Some(vec!["c".into()]), &[("split", Problem, "nc"), ("quorum", Warning, "")]),
-    (|c| c.strangers.push("http://other:2379".into()), &[("split", Problem, "")]),
-    (|c| latest_reading(c, 1).trouble = Some("disk_full".into()), &[("unwell", Problem, "nb")]),
+    (|c| c.foreign_endpoints.push(("http://other:2379".into(), None)), &[("split", Problem, "")]),
+    (|c| latest_reading(c, 1).fault = Some("disk_full".into()), &[("unwell", Problem, "nb")]),
     (|c| update_member(c, 2, |r| r.received_bytes = Some(5.0)), &[("cut-off", Problem, "nc"), ("quorum", Warning, "")]),
     (|c| raise_alarm(c, "CORRUPT"), &[("corrupt", Problem, "nb")]),
     (|c| set_hashes(c, [1, 2, 1]), &[("corrupt", Problem, "nb")]),
@@ -151,7 +154,7 @@ const CASES: &[(Fault, Expected)] = &[
     // Only a few slow fsyncs fall in the window, after many fast ones.
     (|c| { latest_reading(c, 2).fsync = reading("c", 7200.0).fsync; observe(&mut latest_reading(c, 2).fsync, 8.0, 0.25) }, &[("disk-log", Problem, "nc")]),
     (|c| latest_reading(c, 1).store_wait = Some(2.0), &[("disk-store", Warning, "nb")]),
-    (|c| { update_member(c, 1, |r| r.kind = Some(Kind::Go)); observe(&mut latest_reading(c, 1).commit, 50.0, 0.1) }, &[("disk-store", Warning, "nb")]),
+    (|c| { update_member(c, 1, |r| r.kind = Some(Kind::Etcd)); observe(&mut latest_reading(c, 1).commit, 50.0, 0.1) }, &[("disk-store", Warning, "nb")]),
     (|c| observe(&mut latest_reading(c, 1).commit, 50.0, 0.1), &[]),
     (|c| set_round_trip(c, 0.2), &[("network", Problem, "nc")]),
     (|c| set_round_trip(c, 0.04), &[("one-slow", Warning, "nc")]),
@@ -185,7 +188,7 @@ const CASES: &[(Fault, Expected)] = &[
     (|c| latest_reading(c, 0).size = Some(3e8), &[("free", Warning, "na")]),
     (|c| update_all(c, |r| r.revision = Some(2e6)), &[("compact", Warning, "")]),
     (|c| update_all(c, |r| (r.revision, r.compacted) = (Some(2e6), Some(START + 7000.0))), &[]),
-    (|c| c.members[1].certificate_left = Some(1e6), &[("certificate", Warning, "nb")]),
+    (|c| c.members[1].presented_certificates = [("cert-file".into(), Validity { begin: c.at - 3e7, end: c.at + 1e6 })].into(), &[("certificate", Warning, "nb")]),
     (|c| c.members[1].clock_ahead = Some(-40.0), &[("clock", Warning, "nb")]),
     (|c| latest_reading(c, 1).files = Some(900.0), &[("files", Warning, "nb")]),
     (|c| update_member(c, 1, |r| r.slow_watchers = Some(2.0)), &[("watchers", Warning, "nb")]),
@@ -229,11 +232,11 @@ fn each_fault_is_reported_for_the_right_member() {
         );
     }
     for id in check_ids() {
-        let context_cases = details::CASES.iter().flat_map(|(_, expected, _)| *expected);
+        let advice_cases = advice::CASES.iter().flat_map(|(_, expected, _)| *expected);
         let mut expected = CASES
             .iter()
             .flat_map(|(_, expected)| *expected)
-            .chain(context_cases);
+            .chain(advice_cases);
         assert!(
             expected.any(|(expected_id, ..)| *expected_id == id),
             "no case for {id}"
@@ -250,7 +253,7 @@ fn a_past_fault_is_reported_as_a_hint_and_its_check_as_inconclusive() {
     #[rustfmt::skip]
     let cases: [(Fault, &str, &str); 4] = [
         (|c| update_member(c, 2, |r| set_slow_history(&mut r.fsync)), "disk-log", "nc had a slow disk"),
-        (|c| update_member(c, 2, |r| { r.kind = Some(Kind::Go); set_slow_history(&mut r.commit) }), "disk-store", "nc had a slow database"),
+        (|c| update_member(c, 2, |r| { r.kind = Some(Kind::Etcd); set_slow_history(&mut r.commit) }), "disk-store", "nc had a slow database"),
         (|c| for from in [0, 1] { update_member(c, from, |r| set_slow_history(&mut link(r, "c").round_trip)) }, "network", "nc responded slowly"),
         (|c| update_all(c, |r| r.leader_changes = Some(40.0)), "elections", "the leader changed frequently"),
     ];
@@ -269,7 +272,12 @@ fn a_backup_of_unknown_age_makes_the_check_inconclusive() {
     let mut cluster = healthy_cluster();
     update_all(&mut cluster, |r| r.started = Some(START - 3e7));
     let report = examine(&cluster, |id| id == "backup");
-    assert!(report.is_blind() && report.not_possible[0].why.contains("1 from na in 347 days"));
+    assert!(
+        report.is_blind()
+            && report.not_possible[0]
+                .reason
+                .contains("1 from na in 347 days")
+    );
     latest_reading(&mut cluster, 0).backups = Some(2.0);
     assert_eq!(examine(&cluster, |id| id == "backup").fine, 1);
 }
@@ -279,7 +287,7 @@ fn a_partial_member_list_reports_faults_but_passes_no_check() {
     let mut cluster = healthy_cluster();
     cluster.members.truncate(2);
     cluster.unlisted = Some("refused".into());
-    latest_reading(&mut cluster, 1).trouble = Some("disk_full".into());
+    latest_reading(&mut cluster, 1).fault = Some("disk_full".into());
     let report = examine(&cluster, |_| true);
     let ids: Vec<_> = report.findings.iter().map(|ids| ids.id).collect();
     assert!(report.is_blind() && ids == ["unwell"], "{report:#?}");
@@ -291,7 +299,7 @@ fn unreadable_metrics_make_the_report_inconclusive() {
     for member in &mut cluster.members {
         member.before = None;
         member.now = None;
-        member.unread = Some("404".into());
+        member.scrape_error = Some("404".into());
     }
     let report = examine(&cluster, |_| true);
     assert!(!report.is_conclusive() && report.level() == Some(Warning));
@@ -306,25 +314,25 @@ fn unreadable_metrics_make_the_report_inconclusive() {
 #[test]
 fn a_member_may_restart_if_the_others_form_a_quorum() {
     #[rustfmt::skip]
-    let cases: [(Fault, Answer, &str); 11] = [
-        (|_| {}, Answer::Yes, "nb and nc still form a quorum. It is the leader"),
-        (|c| make_unreachable(c, 0), Answer::Yes, "nb and nc still form"),
-        (|c| make_unreachable(c, 1), Answer::No, "nb does not respond"),
-        (|c| latest_reading(c, 1).applied = Some(720_000.0), Answer::No, "nb is 1000 entries behind"),
-        (|c| latest_reading(c, 1).started = Some(START + 7200.0), Answer::No, "nb has been running for only 10 s"),
-        (|c| latest_reading(c, 1).trouble = Some("stuck".into()), Answer::No, "nb is unhealthy"),
-        (|c| raise_alarm(c, "CORRUPT"), Answer::No, "nb has a CORRUPT alarm"),
-        (|c| raise_alarm(c, "NOSPACE"), Answer::Yes, "nb and nc still form"),
-        (|c| latest_reading(c, 2).snapshots_in_flight = Some(1.0), Answer::No, "snapshot"),
-        (|c| c.members[1].now = None, Answer::Unknown, "metrics of nb"),
-        (|c| c.members.truncate(1), Answer::No, "0 would be ready"),
+    let cases: [(Fault, Verdict, &str); 11] = [
+        (|_| {}, Verdict::Yes, "nb and nc still form a quorum. It is the leader"),
+        (|c| make_unreachable(c, 0), Verdict::Yes, "nb and nc still form"),
+        (|c| make_unreachable(c, 1), Verdict::No, "nb does not respond"),
+        (|c| latest_reading(c, 1).applied = Some(720_000.0), Verdict::No, "nb is 1000 entries behind"),
+        (|c| latest_reading(c, 1).started = Some(START + 7200.0), Verdict::No, "nb has been running for only 10 s"),
+        (|c| latest_reading(c, 1).fault = Some("stuck".into()), Verdict::No, "nb is unhealthy"),
+        (|c| raise_alarm(c, "CORRUPT"), Verdict::No, "nb has a CORRUPT alarm"),
+        (|c| raise_alarm(c, "NOSPACE"), Verdict::Yes, "nb and nc still form"),
+        (|c| latest_reading(c, 2).snapshots_in_flight = Some(1.0), Verdict::No, "snapshot"),
+        (|c| c.members[1].now = None, Verdict::Unknown, "metrics of nb"),
+        (|c| c.members.truncate(1), Verdict::No, "0 would be ready"),
     ];
     for (fault, verdict, reason) in cases {
         let mut cluster = healthy_cluster();
         fault(&mut cluster);
         let restart = may_restart(&cluster, &cluster.members[0]);
         assert!(
-            restart.answer == verdict && restart.why.contains(reason),
+            restart.verdict == verdict && restart.reason.contains(reason),
             "{reason}: {restart:?}"
         );
     }
@@ -364,7 +372,7 @@ fn a_scrape_is_summed_over_its_series() {
     let link = &reading.links["b"];
     assert_eq!(
         (reading.kind, link.is_attached),
-        (Some(Kind::Go), Some(false))
+        (Some(Kind::Etcd), Some(false))
     );
     assert_eq!(
         link.round_trip
@@ -399,7 +407,7 @@ fn a_member_receiving_a_snapshot_is_not_reported_as_broken() {
         update_member(&mut cluster, 2, |r| {
             r.applied = Some(1.0);
             r.snapshots_in_flight = Some(1.0);
-            r.trouble = Some("stuck".into());
+            r.fault = Some("stuck".into());
         });
         if is_unreachable {
             make_unreachable(&mut cluster, 2);

@@ -20,8 +20,6 @@ use kvstore_pb::{
     v3electionpb::LeaderKey,
 };
 
-#[doc(hidden)]
-pub use crate::compat::{Place, observation, proclamation, withdrawal};
 use crate::operations::{created_at, delete, get, put, range};
 
 /// The result of joining the queue for a lock or an election.

@@ -2,7 +2,6 @@
 #![forbid(unsafe_code)]
 
 mod client;
-mod compat;
 pub mod concurrency;
 mod config;
 mod connection;
@@ -45,5 +44,3 @@ pub use self::{
     txn::{Txn, TxnOutcome},
     watch::Watch,
 };
-#[doc(hidden)]
-pub use crate::compat::{Call, contest};

@@ -36,15 +36,15 @@ const fn gate(name: &'static str, stage: &'static str, default: bool, has_effect
 // The server passes these to `FeatureGates::in_effect`, so that a misspelt name does not compile.
 const ALL_ALPHA: Gate = gate("AllAlpha", ALPHA, false, true);
 const ALL_BETA: Gate = gate("AllBeta", BETA, false, true);
-#[doc(hidden)]
+/// The `CompactHashCheck` gate.
 pub const COMPACT_HASH_CHECK: Gate = gate("CompactHashCheck", ALPHA, false, true);
-#[doc(hidden)]
+/// The `InitialCorruptCheck` gate.
 pub const INITIAL_CORRUPT_CHECK: Gate = gate("InitialCorruptCheck", ALPHA, false, true);
-#[doc(hidden)]
+/// The `LeaseCheckpoint` gate.
 pub const LEASE_CHECKPOINT: Gate = gate("LeaseCheckpoint", ALPHA, false, true);
-#[doc(hidden)]
+/// The `LeaseCheckpointPersist` gate.
 pub const LEASE_CHECKPOINT_PERSIST: Gate = gate("LeaseCheckpointPersist", ALPHA, false, true);
-#[doc(hidden)]
+/// The `SetMemberLocalAddr` gate.
 pub const SET_MEMBER_LOCAL_ADDR: Gate = gate("SetMemberLocalAddr", ALPHA, false, true);
 pub(crate) const STOP_GRPC_SERVICE_ON_DEFRAG: Gate =
     gate("StopGRPCServiceOnDefrag", ALPHA, false, false);
@@ -97,11 +97,6 @@ impl FeatureGates {
             gates.0.insert(known, enabled);
         }
         Ok(gates)
-    }
-
-    /// Whether a gate is enabled in the configuration. Returns `false` for an unknown name.
-    pub fn enabled(&self, name: &str) -> bool {
-        find(name).is_some_and(|gate| self.is_set(gate))
     }
 
     /// Whether a gate is enabled in the configuration, even if it has no effect.
@@ -168,17 +163,15 @@ mod tests {
     use super::*;
 
     #[test]
-    #[expect(clippy::disallowed_methods, reason = "this tests the lookup by name")]
     fn all_alpha_enables_gates_that_are_not_set_explicitly() {
         let gates = FeatureGates::parse("AllAlpha=true, LeaseCheckpoint=false").unwrap();
-        assert!(gates.enabled("CompactHashCheck"));
-        assert!(!gates.enabled("LeaseCheckpoint"));
-        assert!(!gates.enabled("NoSuchGate"));
-        assert!(gates.enabled("TxnModeWriteWithSharedBuffer"));
+        assert!(gates.is_set(find("CompactHashCheck").unwrap()));
+        assert!(!gates.is_set(find("LeaseCheckpoint").unwrap()));
+        assert!(gates.is_set(find("TxnModeWriteWithSharedBuffer").unwrap()));
         assert!(
             !FeatureGates::parse("AllBeta=false")
                 .unwrap()
-                .enabled("TxnModeWriteWithSharedBuffer")
+                .is_set(find("TxnModeWriteWithSharedBuffer").unwrap())
         );
     }
 

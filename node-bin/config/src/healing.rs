@@ -3,7 +3,6 @@
 use std::{path::PathBuf, time::Duration};
 
 use go_fmt::quoted;
-use kvstore::membership::Member;
 use transport_core::ClusterId;
 use transport_http::tls::TlsSettings;
 
@@ -11,7 +10,6 @@ use super::{Config, LoadError, TlsConfig, invalid, settings::Settings, table::fl
 
 /// Settings for self-healing, in which a member that has lost its data replaces itself.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct HealingConfig {
     /// TLS settings for connecting to the other members' client endpoints.
     pub tls: TlsSettings,
@@ -21,24 +19,12 @@ pub struct HealingConfig {
     pub interval: Duration,
     /// The only cluster that this member may join. If set, the member never bootstraps a cluster.
     pub cluster_id: Option<ClusterId>,
-    /// The member ID to join the cluster with. This field and the next two only carry the result of the released
-    /// `Healer::prepare` to startup; the server never changes them.
-    #[doc(hidden)]
-    pub joins_as: Option<u64>,
-    /// What to do on this startup if there is no WAL.
-    #[doc(hidden)]
-    pub first_start: FirstStart,
-    /// Whether the member is starting as a learner that self-healing will promote.
-    #[doc(hidden)]
-    pub promotes: bool,
     /// The settings of `--members-file`, if it is set.
-    #[doc(hidden)]
     pub members_file: Option<MembersFileConfig>,
 }
 
 /// The settings of `--members-file`.
 #[derive(Clone, Debug)]
-#[doc(hidden)]
 pub struct MembersFileConfig {
     /// The file that lists the members.
     pub path: PathBuf,
@@ -48,23 +34,8 @@ pub struct MembersFileConfig {
     pub root_password_file: Option<PathBuf>,
 }
 
-/// What a member does when it starts without a WAL.
-#[derive(Clone, Debug)]
-#[doc(hidden)]
-#[non_exhaustive]
-pub enum FirstStart {
-    /// Bootstrap or join a cluster as if `--self-heal` were not set.
-    FromFlags,
-    /// Fail, because the other members have not been queried yet.
-    Rejected,
-    /// Join the given cluster without writing initial log entries. The list holds the members that responded when they
-    /// were queried.
-    Join(ClusterId, Vec<Member>),
-}
-
 impl Config {
     /// Whether `--members-file` is set.
-    #[doc(hidden)]
     pub fn has_members_file(&self) -> bool {
         (self.healing.as_ref()).is_some_and(|healing| healing.members_file.is_some())
     }
@@ -117,14 +88,7 @@ pub(super) fn read(
         },
         user_file: settings.path("self-heal-user-file"),
         cluster_id,
-        joins_as: None,
-        // With a members file, the flags alone never justify a new cluster.
-        first_start: match members_file {
-            Some(_) => FirstStart::Rejected,
-            None => FirstStart::FromFlags,
-        },
         members_file,
-        promotes: false,
         interval: settings.duration("unsafe-self-heal-interval"),
     }))
 }

@@ -11,12 +11,10 @@
 
 mod advice;
 mod auth_token;
-#[doc(hidden)]
 pub mod backup;
 pub mod cluster;
 mod command_line;
 pub mod discovery;
-#[doc(hidden)]
 pub mod dropped_flag;
 mod effective;
 mod environment;
@@ -25,13 +23,10 @@ mod file;
 mod flags;
 pub mod healing;
 pub mod help;
-#[doc(hidden)]
 pub mod internal;
-#[doc(hidden)]
 pub mod lenient;
 mod load;
 mod log_settings;
-#[doc(hidden)]
 pub mod overlooked_data;
 mod resolve;
 mod settings;
@@ -209,7 +204,6 @@ pub struct Config {
     pub snapshot_count: u64,
     pub snapshot_catchup_entries: u64,
     /// Whether the operator has set `snapshot_catchup_entries`.
-    #[doc(hidden)]
     pub has_snapshot_catchup_entries: bool,
     pub max_snapshots: usize,
     pub max_wals: usize,
@@ -253,10 +247,8 @@ pub struct Config {
     /// Self-healing settings, or `None` unless `--self-heal` or `--members-file` is set.
     pub healing: Option<healing::HealingConfig>,
     /// Continuous backup settings, or `None` unless `--backup-url` is set.
-    #[doc(hidden)]
     pub backup: Option<backup::BackupConfig>,
     /// Warnings about likely mistakes in `--config-file`.
-    #[doc(hidden)]
     pub file_warnings: Vec<String>,
     /// Speed-up factor for the timers of space management, self-healing and continuous backup. Always 1 outside tests.
     pub upkeep_speed: u32,
@@ -323,7 +315,6 @@ impl Config {
 
     /// The source address for peer connections. With the `SetMemberLocalAddr` feature gate, this is the first IP address
     /// in the advertised peer URLs that is neither loopback nor unspecified (etcd: embed/config.go, `InferLocalAddr`).
-    #[doc(hidden)]
     pub fn peer_local_address(&self) -> Option<IpAddr> {
         if !self.features.in_effect(&features::SET_MEMBER_LOCAL_ADDR) {
             return None;
@@ -335,7 +326,6 @@ impl Config {
     }
 
     /// Whether `--enable-pprof` is set. Unlike `enable_pprof`, this does not include the debug log level.
-    #[doc(hidden)]
     pub fn has_pprof_flag(&self) -> bool {
         self.explicit_settings.get("enable-pprof")
     }

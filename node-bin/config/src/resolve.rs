@@ -44,7 +44,6 @@ impl SystemResolver {
     }
 
     /// Creates a resolver that does not retry.
-    #[doc(hidden)]
     pub fn once() -> SystemResolver {
         let deadline = Instant::now();
         SystemResolver { deadline }
@@ -124,8 +123,6 @@ fn resolve_url(text: &str, resolver: &impl Resolver) -> Result<(String, BTreeSet
         };
         let host = url.address();
         let retry_interval = node_go::duration::format(RESOLVE_RETRY_INTERVAL);
-        // etcd's message spells "Host" with a capital H. Earlier releases of node-bin used lower case, and programs may
-        // search the log for either spelling.
         tracing::warn!(
             url = text,
             host,
@@ -133,7 +130,6 @@ fn resolve_url(text: &str, resolver: &impl Resolver) -> Result<(String, BTreeSet
             error = reason,
             "failed to resolve URL Host"
         );
-        tracing::warn!(url = text, error = reason, "failed to resolve URL host");
         if !resolver.pause() {
             tracing::warn!(
                 url = text,

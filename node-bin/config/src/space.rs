@@ -20,7 +20,6 @@ pub struct SpaceConfig {
     /// `--quota-prefix`: each prefix with its limit in bytes.
     pub prefixes: Vec<(String, u64)>,
     /// `--metrics-prefix`, sorted and without duplicates.
-    #[doc(hidden)]
     pub metrics_prefixes: Vec<String>,
 }
 

@@ -23,7 +23,6 @@ const RECOMMENDED_VERSIONS: [Version; 4] = [
 ];
 
 /// Tells the operator how to run a member in a cluster whose version is higher than the member's.
-#[doc(hidden)]
 pub fn advice_for_newer_cluster(cluster: Version) -> String {
     let minor = short(cluster);
     let mut recommended = RECOMMENDED_VERSIONS.into_iter();
@@ -42,7 +41,6 @@ pub fn announced() -> Version {
 
 /// Returns the newest version whose data the tools accept. It is the highest version that a member with the same
 /// environment would report.
-#[doc(hidden)]
 pub fn highest() -> Version {
     from_environment().unwrap_or(NEWEST)
 }
@@ -65,13 +63,11 @@ pub const BUILD: &str = concat!("node-bin-", env!("CARGO_PKG_VERSION"));
 static COMMIT: OnceLock<&str> = OnceLock::new();
 
 /// Sets the commit of this build. Only the first call has an effect.
-#[doc(hidden)]
 pub fn set_commit(commit: &'static str) {
     COMMIT.get_or_init(|| commit);
 }
 
 /// The commit of this build; empty if it is unknown.
-#[doc(hidden)]
 pub fn commit() -> &'static str {
     COMMIT.get().copied().unwrap_or_default()
 }

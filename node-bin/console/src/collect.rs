@@ -9,9 +9,9 @@ use bytes::Bytes;
 use futures_util::future::{join_all, select_ok};
 use http::{HeaderMap, StatusCode, header::AUTHORIZATION, request::Parts};
 use kvstore::membership::Member;
-use node_checks::{ExtraMetrics, Reading, text::printable};
+use node_checks::{Reading, text::printable};
 use node_member_core::{
-    backend::{SecureClient, bare_token, try_identify},
+    backend::{SecureClient, bare_token, identify},
     peers::peer_client::HttpGet,
     server::RunningMember,
 };
@@ -120,7 +120,7 @@ impl Collector {
         // leader.
         let user = timeout(
             RESPONSE_TIMEOUT,
-            try_identify(&*self.member, token, common_name),
+            identify(&*self.member, token, common_name),
         )
         .await;
         matches!(user, Ok(Ok(user)) if self.member.reader.auth().check_user(&user).is_ok())
@@ -218,7 +218,7 @@ impl Collector {
             };
         let has_no_console = peer_failure.status == Some(StatusCode::NOT_FOUND);
         match first_success(&member.client_urls, |url| self.scrape(url, &id)).await {
-            Ok((now, extras)) => {
+            Ok(now) => {
                 observation.is_scraped = true;
                 observation.failure_reason = (!has_no_console).then_some(peer_failure.reason);
                 let history = cache
@@ -227,8 +227,8 @@ impl Collector {
                         Some((report, received_at)) => History::continue_from(report, *received_at),
                         None => History::default(),
                     });
-                history.add(&now, &extras);
-                Ok(history.report(now, extras))
+                history.add(&now);
+                Ok(history.report(now))
             }
             Err(failure) => {
                 let is_connected = self.member.transport.active_since(member.id).is_some();
@@ -256,7 +256,7 @@ impl Collector {
         check_id(url, &report.now, id).map(|()| report)
     }
 
-    async fn scrape(&self, url: &str, id: &str) -> Result<(Reading, ExtraMetrics), Failure> {
+    async fn scrape(&self, url: &str, id: &str) -> Result<Reading, Failure> {
         let client = self
             .client
             .get_or_try_init(|| new_client(self.client_tls.clone()))
@@ -272,10 +272,10 @@ impl Collector {
             let text = String::from_utf8_lossy(&body);
             let reading = Reading::from_metrics(&text, scraped_at)
                 .ok_or("the endpoint does not serve etcd metrics")?;
-            Ok((reading, ExtraMetrics::from_metrics(&text)))
+            Ok(reading)
         };
         let scraped = parse_response(url, status, parse).await?;
-        check_id(url, &scraped.0, id).map(|()| scraped)
+        check_id(url, &scraped, id).map(|()| scraped)
     }
 }
 

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use node_checks::{ExtraMetrics, Histogram, Reading, Window, text::printable};
+use node_checks::{Histogram, Reading, Window, text::printable};
 use serde::{Deserialize, Serialize};
 
 /// Seconds between two points of a plot.
@@ -113,8 +113,6 @@ pub(crate) struct Report {
     format: u32,
     pub before: Option<Reading>,
     pub now: Reading,
-    /// Additional metrics taken together with `before` and `now`.
-    pub extras: [ExtraMetrics; 2],
     pub hour: Timeline,
 }
 
@@ -122,7 +120,7 @@ pub(crate) struct Report {
 /// computed.
 #[derive(Default)]
 pub(crate) struct History {
-    readings: VecDeque<(Reading, ExtraMetrics)>,
+    readings: VecDeque<Reading>,
     timeline: Timeline,
 }
 
@@ -147,8 +145,8 @@ impl History {
     }
 
     /// Adds a point to the plots for a new reading, unless the previous reading is less than `STEP_SECS` seconds old.
-    pub(crate) fn add(&mut self, now: &Reading, extras: &ExtraMetrics) {
-        if let Some((last, _)) = self.readings.back() {
+    pub(crate) fn add(&mut self, now: &Reading) {
+        if let Some(last) = self.readings.back() {
             // Allow for a timer that fires slightly early, and for a clock that was set back.
             if (0.0..0.9 * STEP_SECS).contains(&(now.at - last.at)) {
                 return;
@@ -159,22 +157,20 @@ impl History {
                 self.timeline.add(window);
             }
         }
-        self.readings.push_back((now.clone(), extras.clone()));
+        self.readings.push_back(now.clone());
         keep_last(&mut self.readings, 2);
     }
 
     /// Builds a report with `now` as its latest reading.
-    pub(crate) fn report(&self, now: Reading, extras: ExtraMetrics) -> Report {
+    pub(crate) fn report(&self, now: Reading) -> Report {
         let before = self
             .readings
             .iter()
-            .rfind(|(before, _)| WINDOW.contains(&(now.at - before.at)));
-        let (before, earlier_extras) = before.cloned().unzip();
+            .rfind(|before| WINDOW.contains(&(now.at - before.at)));
         Report {
             format: FORMAT_VERSION,
-            before,
+            before: before.cloned(),
             now,
-            extras: [earlier_extras.unwrap_or_default(), extras],
             hour: self.timeline.clone(),
         }
     }
@@ -223,7 +219,7 @@ fn changes(window: Window) -> Vec<(String, Option<String>)> {
     let changed_to = |state: fn(&Reading) -> Option<bool>, new_value: bool| {
         state(before) == Some(!new_value) && state(now) == Some(new_value)
     };
-    let is_healthy = |reading: &Reading| Some(reading.trouble.is_none());
+    let is_healthy = |reading: &Reading| Some(reading.fault.is_none());
     let has_alarm = |reading: &Reading| {
         Some(
             reading
@@ -292,7 +288,6 @@ impl Report {
         }
         report.before = report.before.map(Reading::bounded);
         report.now = report.now.bounded();
-        report.extras = report.extras.map(ExtraMetrics::bounded);
         report.hour.enforce_limits();
         for event in &mut report.hour.events {
             for text in event.peer.iter_mut().chain([&mut event.what]) {
@@ -314,7 +309,7 @@ mod tests {
     fn reading(timestamp: f64) -> Reading {
         Reading {
             at: timestamp,
-            kind: Some(Kind::Ours),
+            kind: Some(Kind::NodeBin),
             is_leader: Some(false),
             requests: Some(50.0 * timestamp),
             links: [("b".into(), Link::default())].into(),
@@ -324,9 +319,9 @@ mod tests {
 
     fn history(times: impl IntoIterator<Item = i32>) -> History {
         let mut history = History::default();
-        times.into_iter().for_each(|timestamp| {
-            history.add(&reading(timestamp.into()), &ExtraMetrics::default())
-        });
+        times
+            .into_iter()
+            .for_each(|timestamp| history.add(&reading(timestamp.into())));
         history
     }
 
@@ -368,13 +363,10 @@ mod tests {
 
     #[test]
     fn history_can_be_continued_from_a_report() {
-        let mut next = History::continue_from(
-            &history([0, 10]).report(reading(15.0), ExtraMetrics::default()),
-            115.0,
-        );
+        let mut next = History::continue_from(&history([0, 10]).report(reading(15.0)), 115.0);
         [120.0, 130.0]
             .into_iter()
-            .for_each(|timestamp| next.add(&reading(timestamp), &ExtraMetrics::default()));
+            .for_each(|timestamp| next.add(&reading(timestamp)));
         assert_eq!(next.timeline.times, [110.0, 130.0]);
     }
 
@@ -383,7 +375,7 @@ mod tests {
         let history = history([0, 10]);
         let window_start = |timestamp| {
             history
-                .report(reading(timestamp), ExtraMetrics::default())
+                .report(reading(timestamp))
                 .before
                 .map(|before| before.at)
         };
@@ -401,9 +393,9 @@ mod tests {
         now.links
             .values_mut()
             .for_each(|link| link.is_active = true);
-        history.add(&now, &ExtraMetrics::default());
+        history.add(&now);
         now.at = 20.0;
-        history.add(&now, &ExtraMetrics::default());
+        history.add(&now);
         let events = history.timeline.events.iter();
         let events: Vec<_> = events
             .map(|event| (event.at, &*event.what, event.peer.as_deref()))
@@ -420,7 +412,7 @@ mod tests {
     #[test]
     fn a_peer_report_is_bounded_and_may_have_unknown_fields() {
         let parse = |json: serde_json::Value| Report::parse(json.to_string().as_bytes());
-        let local = history([0, 10]).report(reading(15.0), ExtraMetrics::default());
+        let local = history([0, 10]).report(reading(15.0));
         assert_eq!(parse(json!(local)), Ok(local));
 
         let event = json!({ "what": "\u{202e}".repeat(100) });

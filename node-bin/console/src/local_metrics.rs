@@ -9,7 +9,7 @@ use std::{
 };
 
 use kvstore::Reader;
-use node_checks::{ExtraMetrics, Reading};
+use node_checks::Reading;
 use node_telemetry::metrics::Metrics;
 use tokio::{sync::Mutex, task::spawn_blocking, time::sleep};
 
@@ -42,27 +42,25 @@ impl LocalMetrics {
         loop {
             sleep(Duration::from_secs_f64(STEP_SECS)).await;
             // A failure leaves a gap in the plots, and the page shows the cause.
-            let _ = self
-                .read(|history, now, extras| history.add(&now, &extras))
-                .await;
+            let _ = self.read(|history, now| history.add(&now)).await;
         }
     }
 
     /// Returns the history together with a fresh reading.
     pub(crate) async fn report(&self) -> Result<Report, String> {
-        self.read(|history, now, extras| {
+        self.read(|history, now| {
             // Right after startup, this gives the next report an earlier reading to compare with.
             if history.is_empty() {
-                history.add(&now, &extras);
+                history.add(&now);
             }
-            history.report(now, extras)
+            history.report(now)
         })
         .await
     }
 
     async fn read<T: Send + 'static>(
         &self,
-        on_reading: fn(&mut History, Reading, ExtraMetrics) -> T,
+        on_reading: fn(&mut History, Reading) -> T,
     ) -> Result<T, String> {
         let mut history = self.history.clone().lock_owned().await;
         let metrics = self.metrics.clone();
@@ -75,11 +73,7 @@ impl LocalMetrics {
                 Reading::from_metrics(&text, timestamp).ok_or("the member has no Raft metrics")?;
             reading.leases = Some(leases.read().len() as f64);
             reading.is_downgrading = is_downgrading;
-            Ok(on_reading(
-                &mut history,
-                reading,
-                ExtraMetrics::from_metrics(&text),
-            ))
+            Ok(on_reading(&mut history, reading))
         };
         // Use a short-lived thread, because the allocator caches freed memory per thread. Tokio's blocking pool would
         // run this on each of its threads in turn, and the periodic disk checks keep those threads alive. Every one of

@@ -6,8 +6,7 @@
 use std::sync::Arc;
 
 use node_checks::{
-    Cluster, Context, Details, Finding, Level, Link, Member, Reading, limits, may_restart_in,
-    run_checks_with_context,
+    Cluster, Finding, Level, Link, Member, Reading, examine, limits, may_restart,
     text::{NAME_CHARS_MAX, list, time},
 };
 use serde_json::{Map, Value, json};
@@ -55,15 +54,14 @@ pub(crate) struct Observation {
 
 impl ClusterObservation {
     pub(crate) fn json(&self) -> Value {
-        let cluster = Cluster::new(
+        let mut cluster = Cluster::new(
             self.members
                 .iter()
                 .map(|observation| self.member(observation))
                 .collect(),
         );
-        let mut report = run_checks_with_context(&cluster, &self.context(), |id| {
-            !SKIPPED_CHECKS.contains(&id)
-        });
+        cluster.at = self.observed_at;
+        let mut report = examine(&cluster, |id| !SKIPPED_CHECKS.contains(&id));
         if report.level() < Some(Level::Warning) {
             report
                 .findings
@@ -94,30 +92,6 @@ impl ClusterObservation {
         })
     }
 
-    fn context(&self) -> Context {
-        let members = self
-            .members
-            .iter()
-            .filter(|observation| observation.is_fresh)
-            .filter_map(|observation| {
-                let [before, now] = observation.last_report.as_ref()?.0.extras.clone();
-                Some((
-                    observation.member.id.to_string(),
-                    Details {
-                        before,
-                        now,
-                        ..Details::default()
-                    },
-                ))
-            });
-        Context {
-            stranger_revisions: Default::default(),
-            members: members.collect(),
-            at: self.observed_at,
-            ..Context::default()
-        }
-    }
-
     fn visible_failure_reason(&self, observation: &Observation) -> Option<String> {
         let hidden_notice =
             "the reason is only shown to viewers with a client certificate or token";
@@ -142,10 +116,10 @@ impl ClusterObservation {
             name: name.filter(|_| self.has_names).collect(),
             is_learner: member.is_learner,
             is_unstarted: member.name.is_empty() && member.client_urls.is_empty(),
-            silent: self
+            unreachable: self
                 .visible_failure_reason(observation)
                 .filter(|_| observation.is_unreachable),
-            unread: self
+            scrape_error: self
                 .visible_failure_reason(observation)
                 .filter(|_| !observation.is_fresh),
             before: report.and_then(|report| report.before.clone()),
@@ -180,7 +154,7 @@ impl ClusterObservation {
             "note": self.visible_failure_reason(observation),
             "url": console_urls.next().map(|url| url.as_str().to_owned()),
             "lag": cluster.lag(member),
-            "restart": may_restart_in(cluster, &self.context(), member),
+            "restart": may_restart(cluster, member),
             "links": links(cluster, member),
         });
         if let Some((report, report_time)) = &observation.last_report {
@@ -303,7 +277,7 @@ fn links(cluster: &Cluster, from: &Member) -> Map<String, Value> {
             .iter()
             .any(|end| cluster.is_cut_off(end) == Some(true));
         let state = match link.is_attached {
-            _ if !link.is_active || is_cut_off || !to.answers() => "down",
+            _ if !link.is_active || is_cut_off || !to.responds() => "down",
             Some(false) => "no stream",
             _ if failures > Some(limits::DROP_RATE) => "drops",
             _ if round_trip > Some(limits::ROUND_TRIP) => "slow",
@@ -378,7 +352,7 @@ mod tests {
             link["state"] == "up" && link["round_trip"] == 2.0 && link["is_since_start"] == true
         );
 
-        cluster.members[1].silent = Some("paused".into());
+        cluster.members[1].unreachable = Some("paused".into());
         assert_eq!(links(&cluster, &cluster.members[0])["b"]["state"], "down");
     }
 }

@@ -10,7 +10,7 @@ use node_telemetry::{log, metrics::Metrics};
 
 use crate::{
     member::Member,
-    start::{self, EmbedError, LaunchError, LaunchOptions, PortZero},
+    start::{self, EmbedError, PortZero, StartOptions},
 };
 
 impl Member {
@@ -115,13 +115,12 @@ impl MemberBuilder {
         check_supported(&config)?;
         log::announce(&notes, &flags);
         log::warn_about_config_file(&config);
-        let options = LaunchOptions {
+        let options = StartOptions {
             port_zero: PortZero::Replace,
-            ..LaunchOptions::unsupervised(&config)
+            ..StartOptions::unsupervised()
         };
         let listens_for_peers = !config.listen_peer_urls.is_empty() || network.accepted.is_some();
-        let result = start::launch(config, Metrics::new()?, network, options).await;
-        let running = result.map_err(LaunchError::into_public)?;
+        let running = start::start(config, Metrics::new()?, network, options).await?;
         Ok(Member::new(running, listens_for_peers))
     }
 

@@ -5,7 +5,6 @@
 #![forbid(unsafe_code)]
 
 mod builder;
-mod compat;
 mod member;
 mod process;
 mod start;
@@ -26,12 +25,11 @@ pub use self::{
     start::{EmbedError, StartError},
 };
 
-/// What the `node-bin` server needs in addition to the documented API. It may change in any release, except for the
-/// items that `node_bin::start` re-exports.
+/// What the `node-bin` server needs in addition to the documented API. It may change in any release.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::{
         process::{ExitReason, Failure, run_process},
-        start::{COMMIT, Running, SHUTDOWN_TIMEOUT, start, start_on},
+        start::{COMMIT, Running, SHUTDOWN_TIMEOUT},
     };
 }

@@ -28,8 +28,8 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::start::{
-    self, EarlyProbes, EmbedError, LaunchError, LaunchOptions, PortZero, Running, SHUTDOWN_TIMEOUT,
-    StartError, failure_log,
+    self, EarlyProbes, EmbedError, PortZero, Running, SHUTDOWN_TIMEOUT, StartError, StartOptions,
+    failure_log,
 };
 
 /// The reason for a clean exit.
@@ -56,7 +56,7 @@ pub enum Failure {
         /// The cause.
         reason: String,
         /// Whether the member's data is corrupt or lost, and `reason` does not already say what to do.
-        is_damage: bool,
+        needs_repair: bool,
     },
     /// The member failed during shutdown. Its WAL may be missing committed entries.
     #[error("{0}")]
@@ -77,14 +77,14 @@ impl Failure {
     pub fn recovery_advice(&self) -> Option<&'static str> {
         let is_data_corrupt = match self {
             // These errors name their own next step.
-            Failure::Start(EmbedError::Start(StartError::Log(DurableLogError::Rescued(_)))) => {
-                false
-            }
-            Failure::Start(EmbedError::Start(StartError::Boot(BootError::Log(
-                DurableLogError::Lost(_),
-            )))) => false,
+            Failure::Start(EmbedError::Start(
+                StartError::Log(DurableLogError::Rescued(_))
+                | StartError::Boot(BootError::Log(
+                    DurableLogError::Rescued(_) | DurableLogError::Lost(_),
+                )),
+            )) => false,
             Failure::Start(EmbedError::Start(error)) => classify::startup_failure(error).is_some(),
-            Failure::Running { is_damage, .. } => *is_damage,
+            Failure::Running { needs_repair, .. } => *needs_repair,
             _ => false,
         };
         is_data_corrupt.then_some(
@@ -198,13 +198,13 @@ impl<N: Fn() -> PeerNetwork> Process<N> {
             let metrics = Metrics::new().map_err(EmbedError::from)?;
             if let MembershipMode::Static = mode {
                 node_lifecycle::check_no_unfinished_healing(&config)?;
-                let options = LaunchOptions {
+                let options = StartOptions {
                     awaits_majority: true,
-                    ..LaunchOptions::unsupervised(&config)
+                    ..StartOptions::unsupervised()
                 };
-                return match start::launch(config, metrics, (self.network)(), options).await {
-                    Err(LaunchError::QuorumExists) => Ok(None),
-                    result => Ok(Some(result.map_err(LaunchError::into_public)?)),
+                return match start::start(config, metrics, (self.network)(), options).await {
+                    Err(StartError::QuorumExists) => Ok(None),
+                    result => Ok(Some(result?)),
                 };
             }
             mode.register_metrics(&metrics.recorder());
@@ -215,7 +215,7 @@ impl<N: Fn() -> PeerNetwork> Process<N> {
             if !is_first_attempt {
                 early_probes = EarlyProbes::Respond;
             }
-            let options = LaunchOptions {
+            let options = StartOptions {
                 mode: mode.clone(),
                 plan,
                 gate: mode.prepare().await?.into(),
@@ -226,19 +226,17 @@ impl<N: Fn() -> PeerNetwork> Process<N> {
             // After a failure, ignore writes to existing files. Otherwise, a startup that writes to its files and then
             // fails would be retried forever.
             mode.record_files(is_first_attempt).await?;
-            data = match start::launch(config, metrics, (self.network)(), options).await {
+            data = match start::start(config, metrics, (self.network)(), options).await {
                 Ok(running) => return Ok(Some(running)),
-                Err(LaunchError::QuorumExists) => return Ok(None),
-                Err(LaunchError::Start(StartError::Boot(
-                    BootError::Unlisted(_) | BootError::Bootstrapped(_),
-                ))) => DataState::Empty,
-                Err(LaunchError::Start(error)) => DataState::Corrupt(
+                Err(StartError::QuorumExists) => return Ok(None),
+                Err(StartError::Boot(BootError::Unlisted(_) | BootError::Bootstrapped(_))) => {
+                    DataState::Empty
+                }
+                Err(StartError::Unconfirmed(data)) => data,
+                Err(StartError::Lifecycle(error)) => return Err(error.into()),
+                Err(error) => DataState::Corrupt(
                     finding_for(classify::startup_failure(&error), &error).ok_or(error)?,
                 ),
-                Err(LaunchError::Unconfirmed(data)) => data,
-                Err(LaunchError::Lifecycle(error)) => return Err(error.into()),
-                #[cfg(feature = "backup")]
-                Err(error @ LaunchError::Backup(_)) => return Err(error.into_public().into()),
             };
         }
     }
@@ -317,7 +315,7 @@ impl<N: Fn() -> PeerNetwork> Process<N> {
             Some(finding) => self.restart_with(DataState::Corrupt(finding)).await,
             None => Err(Failure::Running {
                 reason,
-                is_damage: corruption.is_some()
+                needs_repair: corruption.is_some()
                     && !lost_data::has_marker(&member.config, member.id()),
             }),
         }
@@ -327,7 +325,7 @@ impl<N: Fn() -> PeerNetwork> Process<N> {
 /// Returns a finding only if the member's own files prove the corruption, because a finding causes those files to be
 /// moved aside.
 fn finding_for(corruption: Option<Corruption>, reason: &dyn Display) -> Option<Finding> {
-    let cause = Cause::Damaged;
+    let cause = Cause::Corrupt;
     let reason = reason.to_string();
     (corruption?.is_proved_locally()).then_some(Finding { cause, reason })
 }

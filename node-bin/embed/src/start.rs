@@ -39,10 +39,7 @@ use node_member_core::{bootstrap::peer_check::PeerCheck, peers::peer_client::Pee
 use node_telemetry::metrics::Metrics;
 use transport_http::client::Client;
 
-pub(crate) use self::{
-    error::LaunchError,
-    options::{EarlyProbes, LaunchOptions, PortZero},
-};
+pub(crate) use self::options::{EarlyProbes, PortZero, StartOptions};
 pub use self::{
     error::{EmbedError, StartError},
     running::Running,
@@ -55,28 +52,12 @@ pub const COMMIT: &str = env!("NODE_BIN_COMMIT");
 pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Starts a member. Returns once the Raft node is running, which may be before the member has joined its cluster.
-pub async fn start(config: Config, metrics: Metrics) -> Result<Running, StartError> {
-    start_on(config, metrics, PeerNetwork::default()).await
-}
-
-/// Like [`start`], but uses a custom network for peer traffic.
-pub async fn start_on(
-    config: Config,
-    metrics: Metrics,
-    network: PeerNetwork,
-) -> Result<Running, StartError> {
-    let options = LaunchOptions::unsupervised(&config);
-    let result = launch(config, metrics, network, options).await;
-    result.map_err(LaunchError::into_public)
-}
-
-/// Like [`start_on`], but takes options, and returns the more precise internal error type.
-pub(crate) async fn launch(
+pub(crate) async fn start(
     mut config: Config,
     metrics: Metrics,
     network: PeerNetwork,
-    options: LaunchOptions,
-) -> Result<Running, LaunchError> {
+    options: StartOptions,
+) -> Result<Running, StartError> {
     // Set the commit here, because `main` does not run for an embedded member.
     node_config::version::set_commit(COMMIT);
     let ports = Ports::bind(&mut config, &metrics.recorder(), network, options.port_zero)?;
@@ -100,7 +81,7 @@ pub(crate) async fn launch(
     new_dirs.retain(|dir| dir.symlink_metadata().is_err());
     let result = tokio::select! {
         biased;
-        result = Box::pin(launch_on(ports, Arc::new(config), metrics, options, &check)) => result,
+        result = Box::pin(run_stages(ports, Arc::new(config), metrics, options, &check)) => result,
         never = probes => match never {},
     };
     if result.is_err() {
@@ -114,13 +95,13 @@ pub(crate) async fn launch(
 }
 
 /// Runs the stages that follow the binding of `ports`.
-async fn launch_on(
+async fn run_stages(
     mut ports: Ports,
     config: Arc<Config>,
     metrics: Metrics,
-    options: LaunchOptions,
+    options: StartOptions,
     check: &PeerCheck,
-) -> Result<Running, LaunchError> {
+) -> Result<Running, StartError> {
     let recorder = metrics.recorder();
     let mut extensions = Extensions::load(&config, &recorder)?;
     let recovery = Storage::recover(config.clone(), &recorder, &ports.security, &options, check);

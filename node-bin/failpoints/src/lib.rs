@@ -144,10 +144,6 @@ impl failpoint::Failpoints for Failpoints {
         }
         None
     }
-
-    fn may_wait(&self) -> bool {
-        true
-    }
 }
 
 impl Failpoints {

@@ -53,7 +53,6 @@ pub fn method_not_allowed<B: From<Bytes>>(allowed: &'static str) -> Response<B> 
 }
 
 /// Redirects a path with empty, `.` or `..` segments to its clean form, as Go's `ServeMux` does.
-#[doc(hidden)]
 pub fn redirect_to_clean_path<B: From<Bytes>>(uri: &Uri) -> Option<Response<B>> {
     let path = uri.path();
     if !path.contains("//") && !path.contains("/.") {
@@ -75,7 +74,6 @@ pub fn redirect_to_clean_path<B: From<Bytes>>(uri: &Uri) -> Option<Response<B>> 
 }
 
 /// Redirects the request for `uri` to a clean path on the same host, keeping its method, query and body.
-#[doc(hidden)]
 pub fn redirect<B: From<Bytes>>(path: &str, uri: &Uri) -> Response<B> {
     // Browsers read `/\name` as `//name`, which is another host.
     let mut location = path.replace('\\', "%5C");

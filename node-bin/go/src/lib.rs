@@ -12,7 +12,6 @@
 #![forbid(unsafe_code)]
 
 pub mod http;
-#[doc(hidden)]
 pub mod list;
 pub mod url;
 

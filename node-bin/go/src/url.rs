@@ -70,7 +70,6 @@ impl Url {
     }
 
     /// Whether the port is 0, with which a listener gets any free port.
-    #[doc(hidden)]
     pub fn has_port_zero(&self) -> bool {
         self.host_port()
             .is_some_and(|(_, port)| port.parse() == Ok(0_u16))
@@ -159,7 +158,6 @@ pub fn split_host_port(text: &str) -> Option<(&str, &str)> {
 
 /// Converts the `host:port` of a URL to the form that a resolver expects. In a URL, the percent sign before an IPv6 zone
 /// is escaped, as in `[fe80::1%25eth0]:2379` (RFC 6874).
-#[doc(hidden)]
 pub fn unescape_zone(address: &str) -> String {
     address.replacen("%25", "%", 1)
 }

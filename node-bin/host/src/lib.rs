@@ -6,14 +6,11 @@
 // Only `send_queue` is exempt.
 #![deny(unsafe_code)]
 
-#[doc(hidden)]
 pub mod disk;
 pub mod listen;
 pub mod memory;
 pub mod open_files;
-#[doc(hidden)]
 pub mod send_queue;
 pub mod systemd;
-#[doc(hidden)]
 pub mod threads;
 pub mod tls;

@@ -27,7 +27,6 @@ pub fn in_flight_bytes(config: &Config) -> u64 {
 }
 
 /// 512 MiB or a quarter of the memory limit, whichever is less.
-#[doc(hidden)]
 pub fn default_in_flight_bytes() -> u64 {
     in_flight_bytes_within(limit())
 }

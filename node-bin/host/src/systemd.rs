@@ -37,7 +37,6 @@ fn address(socket: &OsStr) -> io::Result<SocketAddr> {
 
 /// Returns troubleshooting advice if a service was denied access to a file. The unit's sandbox is not apparent from a
 /// shell, where the same user can open the same path.
-#[doc(hidden)]
 pub fn sandbox_advice(error: &(dyn Error + 'static)) -> Option<&'static str> {
     let is_service = env::var_os("INVOCATION_ID").is_some();
     (is_service && is_denied(error)).then_some(

@@ -21,7 +21,6 @@ const BULK_NICENESS: i32 = 5;
 ///
 /// The change cannot be undone without privileges, and new threads inherit it. The thread must therefore be dedicated to
 /// bulk work and must not spawn others.
-#[doc(hidden)]
 pub fn lower_priority() {
     if cfg!(target_os = "linux") && may_set_priority() {
         // If the call is rejected, the work runs at normal priority.

@@ -44,7 +44,6 @@ pub fn load(
 
 /// Logs each of the member's own certificates that is outside its validity period. Otherwise, the log would show only
 /// a "remote error", which seems to blame the other side. `prefix` is the common prefix of the files' flag names.
-#[doc(hidden)]
 pub fn log_invalid(tls: &Tls, prefix: &str) {
     let now = SystemTime::UNIX_EPOCH
         .elapsed()

@@ -168,13 +168,7 @@ impl GrpcProxy {
             let limit = ConnectionLimit::new("client", connections);
             let failures = Arc::new(HandshakeFailures::of_clients(recorder.clone()));
             let options = ServerOptions::new(&config, limit, failures);
-            client_urls::serve_router_with_budget(
-                in_flight.clone(),
-                listener,
-                router,
-                security,
-                options,
-            )
+            client_urls::serve_router(in_flight.clone(), listener, router, security, options)
         };
         for url in &config.listen_metrics_urls {
             let security = match &tls {

@@ -9,6 +9,5 @@ pub mod metrics;
 pub mod per_thread;
 #[cfg(feature = "profiler")]
 pub mod profiles;
-#[doc(hidden)]
 pub mod secrets;
 pub mod traces;

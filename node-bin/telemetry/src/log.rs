@@ -24,7 +24,6 @@ use go_fmt::quoted_path;
 use tracing_subscriber::{layer::SubscriberExt, registry};
 
 pub use self::config_notes::{announce, log_note, report, warn_about_config_file};
-#[doc(hidden)]
 pub use self::layer::mark_exiting;
 pub use self::sampler::Sampler;
 pub use self::trace::{TRACED_AFTER, trace};
@@ -49,6 +48,9 @@ pub enum InitError {
     /// Logging is already initialised in this process.
     #[error("logging is already initialized in this process")]
     Twice,
+    /// An output's writer thread could not be spawned.
+    #[error("cannot start the logging thread: {0}")]
+    Thread(#[source] io::Error),
 }
 
 /// Initialises synchronous logging for a command-line tool. Each line is written before the logging call returns, so it
@@ -62,38 +64,12 @@ pub fn init(config: &LogConfig) -> Result<(), InitError> {
 /// Each output has its own thread and a queue of up to 8 MiB. When the queue is full, lines are dropped, counted in a
 /// metric, and replaced by a warning. Only a `fatal` line blocks the caller, in the same way as [`flush`].
 pub fn init_queued(config: &LogConfig) -> Result<(), InitError> {
-    start_queued(config).map_err(|error| match error {
-        QueuedInitError::Init(error) => error,
-        // Report this as `Open`, because adding a variant to `InitError` would be a breaking change.
-        QueuedInitError::Thread(source) => InitError::Open {
-            path: "the logging thread".into(),
-            source,
-        },
-    })
-}
-
-/// An error from initialising a server's logging.
-#[doc(hidden)]
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum QueuedInitError {
-    /// An error that also applies to synchronous logging.
-    #[error(transparent)]
-    Init(#[from] InitError),
-    /// An output's writer thread could not be spawned.
-    #[error("cannot start the logging thread: {0}")]
-    Thread(#[source] io::Error),
-}
-
-/// Like [`init_queued`], but returns a more precise error type.
-#[doc(hidden)]
-pub fn start_queued(config: &LogConfig) -> Result<(), QueuedInitError> {
     let outputs = Output::open_all(config)?.into_iter();
     let queues = outputs.map(|output| writer::start_queue(output, config.format));
     let queues: io::Result<Vec<_>> = queues.collect();
-    let queues = queues.map_err(QueuedInitError::Thread)?;
+    let queues = queues.map_err(InitError::Thread)?;
     install(config, Writer::Queued(queues.clone()))?;
-    Ok(QUEUES.set(queues).map_err(|_| InitError::Twice)?)
+    QUEUES.set(queues).map_err(|_| InitError::Twice)
 }
 
 fn install(config: &LogConfig, writer: Writer) -> Result<(), InitError> {

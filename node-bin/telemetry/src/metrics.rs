@@ -4,11 +4,9 @@
 //!
 //! Invariant: every histogram has buckets. Without them, the exporter would render it as a summary.
 
-#[doc(hidden)]
-pub mod chores;
 mod counters;
+pub mod upkeep;
 // For use by the server's crates only.
-#[doc(hidden)]
 pub mod declared;
 mod exporters;
 #[cfg(test)]

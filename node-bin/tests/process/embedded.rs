@@ -12,10 +12,8 @@ use kvstore::{
         WatchResponse,
     },
 };
-use node_bin::{
-    LocalClient, Member, config::LoadError, embed::EmbedError, grpc::error::ServerError,
-    local_client::ResponseStream,
-};
+use node_bin::Member;
+use node_embed::{EmbedError, LoadError, LocalClient, ResponseStream, ServerError};
 use testkit::{free_port, request, scrape};
 
 use crate::member::{WAIT_TIMEOUT, get};

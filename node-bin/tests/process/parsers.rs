@@ -7,11 +7,9 @@ use futures_util::{FutureExt, stream};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use kvstore::membership::{Member, json};
-use node_bin::{
-    config::{self, Outcome, Url, cluster::InitialCluster, duration},
-    grpc::frames::FrameReader,
-    member::peers::versions::Versions,
-};
+use node_api::grpc::frames::FrameReader;
+use node_config::{self as config, Outcome, Url, cluster::InitialCluster, duration};
+use node_member_core::peers::versions::Versions;
 use proptest::prelude::*;
 use testkit::scrape::Scrape;
 

@@ -16,7 +16,7 @@ use kvstore::{
         StatusResponse, WatchRequest, WatchResponse,
     },
 };
-use node_bin::grpc::health::{HealthCheckRequest, HealthCheckResponse, ServingStatus};
+use node_api::grpc::health::{HealthCheckRequest, HealthCheckResponse, ServingStatus};
 use testkit::{request, workspace};
 use tonic::{Code, Status};
 

@@ -30,7 +30,6 @@ use node_doctor::Doctor;
 use node_etcdctl::{Defragment, Save};
 use node_telemetry::log;
 
-#[doc(hidden)]
 pub use {node_cli::wrap::fit_terminal, node_etcdutl::restore_for_server};
 
 /// Proxies, and tools for snapshot files and the data directories of stopped members
@@ -71,7 +70,6 @@ enum Snapshot {
 }
 
 /// Whether an argument is the name or path of this binary. A flag such as `--data-dir=/var/lib/etcd` never is.
-#[doc(hidden)]
 pub fn is_binary_name(argument: &OsStr, binary_name: &str) -> bool {
     !argument.as_encoded_bytes().starts_with(b"-")
         && Path::new(argument).file_name() == Some(binary_name.as_ref())
@@ -131,7 +129,7 @@ impl<P: Subcommand> Tools<P> {
         serve: fn(P) -> Result<(), E>,
     ) -> Result<u8, Box<dyn Error>> {
         match self.tool {
-            Tool::Proxy(_) => check_log_init(log::start_queued(&LogConfig::default()))?,
+            Tool::Proxy(_) => check_log_init(log::init_queued(&LogConfig::default()))?,
             // `doctor` needs no log, because its findings already cover anything that would be logged.
             Tool::Doctor(_) => {}
             // `backup` does not log, because it replays old Raft entries whose messages would look like current events.

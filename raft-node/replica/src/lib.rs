@@ -21,7 +21,6 @@ mod boot;
 mod bootstrap;
 mod builder;
 mod codec;
-mod compat;
 mod directory;
 mod entry;
 mod error;
@@ -51,8 +50,6 @@ mod watches;
 mod wire;
 
 pub use self::metrics::declared_metrics;
-#[doc(hidden)]
-pub use crate::compat::{Damage, Ended, Refusal, TOKENS_KEPT, Trouble};
 pub use builder::Builder;
 pub use codec::{Codec, Raw};
 pub use entry::COMMAND_BYTES_MAX;

@@ -6,7 +6,6 @@
 #![forbid(unsafe_code)]
 
 pub mod bootstrap_guard;
-mod compat;
 pub mod marker;
 mod raft_runtime;
 

@@ -20,7 +20,6 @@ use crate::disk::DiskError;
 
 #[doc(hidden)]
 pub mod commit;
-mod compat;
 pub mod disk;
 mod frame;
 mod metrics;
@@ -43,8 +42,6 @@ mod torn_tail;
 mod writer;
 mod zero_fill;
 
-#[doc(hidden)]
-pub use crate::compat::WAY_OUT;
 pub use metrics::{WalMetrics, declared_metrics};
 pub use replay::{entries, exists, verify};
 pub use snapshot_records::{snapshots, snapshots_since};

@@ -25,8 +25,6 @@ use super::{
     segment::{self, SegmentName},
     sync_mark::SyncMarks,
 };
-#[doc(hidden)]
-pub use crate::compat::{Flaw, LogRemains};
 use crate::disk::{Access, Disk, DiskContext, DiskFile, read_full};
 
 /// Block size for retrying a failed read and for locating the end of the data.

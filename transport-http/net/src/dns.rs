@@ -28,7 +28,6 @@ use std::{
 
 use domain::base::{Name, Rtype};
 
-pub use self::resolv_conf::system_settings;
 pub(crate) use self::{exchange::connect_udp, name::is_domain_name};
 use self::{resolv_conf::Settings, response::Answer};
 

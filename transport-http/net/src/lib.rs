@@ -41,7 +41,6 @@ pub mod internal {
         dns::{
             Dns,
             fuzzing::{parse_resolv_conf, parse_response},
-            system_settings,
         },
         lookup::{
             builtin::addresses as builtin_lookup,

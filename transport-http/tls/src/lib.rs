@@ -5,8 +5,6 @@
 
 #![forbid(unsafe_code)]
 
-#[doc(hidden)]
-pub use transport_http_tls_core::resolv_conf;
 #[doc(inline)]
 pub use transport_http_tls_core::{
     SecureConnection, Tls, TlsAcceptor, TlsConnector, TlsError, TlsSettings, TlsVersion,

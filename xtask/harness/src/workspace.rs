@@ -119,12 +119,8 @@ pub struct Package {
     pub library: Option<String>,
     /// Its binaries and integration tests, as cargo options: `--bin NAME` and `--test NAME`.
     pub targets: Vec<String>,
-    /// The names of its features.
-    pub features: Vec<String>,
     /// False for the xtask crates.
     pub is_published: bool,
-    /// Whether `package.metadata.api.internal` is set, which means that its own paths are not a stable API.
-    pub is_internal: bool,
 }
 
 /// Lists the members of the workspace in `root`, including nested ones.
@@ -145,9 +141,7 @@ pub fn packages(root: &Path) -> Result<Vec<Package>> {
             dir: relative_manifest.ok()?.parent()?.to_str()?.into(),
             library: library.and_then(|target| Some(target["name"].as_str()?.into())),
             targets: targets.iter().filter_map(target_option).collect(),
-            features: json["features"].as_object()?.keys().cloned().collect(),
             is_published: json["publish"].is_null(),
-            is_internal: json["metadata"]["api"]["internal"] == true,
         })
     };
     let packages = metadata["packages"].as_array();

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use kvstore::{ApplyError, methods::Method, pb::etcdserverpb::LeaseKeepAliveRequest};
-use node_bin::grpc::error::{Result, ServerError};
+use node_api::grpc::error::{Result, ServerError};
 use prost::Message;
 use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use tokio::time::{sleep, timeout};

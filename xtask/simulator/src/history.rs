@@ -9,7 +9,7 @@ use kvstore::{
     methods::Method,
     pb::etcdserverpb::{RangeResponse, WatchCreateRequest, WatchResponse},
 };
-use node_bin::grpc::error::ServerError;
+use node_api::grpc::error::ServerError;
 use raft_node::audit::Violation;
 
 pub use self::members_file::{LoggedChange, LoggedMember, MembersFileEvent, Membership};

@@ -10,10 +10,10 @@ use std::{
     },
 };
 
-use node_bin::{
-    LocalClient, config,
-    life::{self, ExitReason, Failure},
-    start::Running,
+use node_config as config;
+use node_embed::{
+    LocalClient,
+    internal::{ExitReason, Failure, Running},
 };
 use parking_lot::Mutex;
 use tokio::runtime::Builder;
@@ -233,7 +233,7 @@ async fn run(flags: Vec<String>, port: Arc<ClientPort>, mut jobs: Receiver<Job>)
         "terminated"
     };
     let network = || port.network.join(port.machine_id);
-    let lifecycle = life::live(config, network, signal, |running| {
+    let lifecycle = node_bin::process::run(config, network, signal, |running| {
         Box::pin(port.clone().serve(running))
     });
     match lifecycle.await {

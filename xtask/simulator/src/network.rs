@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use node_bin::listen::PeerNetwork;
+use node_embed::PeerNetwork;
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},

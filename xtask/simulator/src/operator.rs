@@ -15,7 +15,7 @@ use kvstore::{
         MemberUpdateRequest, MoveLeaderRequest,
     },
 };
-use node_bin::grpc::error::ServerError;
+use node_api::grpc::error::ServerError;
 use tokio::{
     sync::{Mutex, RwLock},
     time::{sleep, timeout},

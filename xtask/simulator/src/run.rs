@@ -4,7 +4,7 @@ use std::{mem, sync::Arc, thread, time::Duration};
 
 use anyhow::Result;
 use kvstore::pb::etcdserverpb::{HashKvRequest, StatusRequest};
-use node_bin::{grpc::error::ServerError, metrics::Metrics};
+use node_embed::{Metrics, ServerError};
 use tokio::{
     runtime::Builder,
     task::JoinSet,

@@ -9,7 +9,7 @@ const KNOWN_COMMAND_LINES: &str = "
     alone; alone transport-http raft-node --minimal; alone --light; alone --abort
     check-crates --light; sbom folder; build-go-tools; soak uniform; bench restarts --no-baseline
     deny; deny --no-advisories; contents folder; tutorial; book
-    layers --at HEAD; api --since ce58276 --new; crash --seed 1 --short; crash --server file
+    layers; released; crash --seed 1 --short; crash --server file
     simulate; simulate --seeds 0..500 --twice; simulate --seconds 3600; simulate --planted --seeds 0..9
     simulate --replica --seed 1; simulate --heal; simulate --mistakes; simulate --backup; simulate --here none
     simulate --plan file --bug name --log

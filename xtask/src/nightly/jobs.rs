@@ -120,7 +120,7 @@ pub const LONG: &[Stage] = &[&[&[
     "monitoring idle",
     "failover",
     "bench restarts --no-baseline",
-    "api",
+    "released",
     "deny",
     "tutorial",
     "check-crates",

@@ -34,7 +34,7 @@ const OPEN_STATUS_SINCE: Version = Version::new(3, 7, 0);
 impl<B: ServerBackend> Rpc<'_, B> {
     /// Reads users, roles or the auth status.
     pub async fn read_auth(&self, request: Request) -> Result<Response> {
-        self.backend.try_wait_linearizable().await?;
+        self.backend.wait_linearizable().await?;
         let user = self.identify().await?;
         let reader = self.backend.reader();
         let auth = reader.auth();
@@ -73,7 +73,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
             hashed_password,
             ..request
         });
-        let response = self.try_propose_as(user, proposal).await?;
+        let response = self.propose_as(user, proposal).await?;
         completed!(self.backend, response, AuthUserAdd)
     }
 
@@ -88,7 +88,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
                 self.passwords_for_raft_log(request.password).await?;
         }
         let proposal = Request::AuthUserChangePassword(request);
-        let response = self.try_propose_as(user, proposal).await?;
+        let response = self.propose_as(user, proposal).await?;
         completed!(self.backend, response, AuthUserChangePassword)
     }
 

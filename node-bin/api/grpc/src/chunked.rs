@@ -140,11 +140,11 @@ impl ChunkedResponse {
         let max_bytes = self.response.max_chunk_bytes(chunk_bytes);
         // This permit is only needed until this function returns. After that, the client port charges the memory budget
         // for the chunk.
-        let mut _permit = account.try_acquire(Kind::Answer, max_bytes);
+        let mut _permit = account.try_acquire(Kind::Response, max_bytes);
         if _permit.is_none() {
             // Release the read permit, so that waiting for memory does not block other clients' reads.
             drop(read_permit);
-            _permit = Some(account.acquire(Kind::Answer, max_bytes).await?);
+            _permit = Some(account.acquire(Kind::Response, max_bytes).await?);
             read_permit = account.acquire(Kind::Read, CHUNK_BYTES).await?;
         }
         let disk_threads = self.disk_threads.clone();
@@ -161,7 +161,7 @@ impl ChunkedResponse {
         };
         let read = async move {
             let (rows, mut chunk, mut convert, rest, read_permit) =
-                disk_threads.try_run(locate).await??;
+                disk_threads.run(locate).await??;
             if let Some(rows) = rows {
                 let copy = move || -> Result<_> {
                     // The thread owns the permit, because it continues if the request is cancelled.
@@ -169,7 +169,7 @@ impl ChunkedResponse {
                     rows.copy_to(&mut chunk)?;
                     Ok((convert(chunk)?, convert))
                 };
-                (chunk, convert) = bulk_threads.try_run(copy).await??;
+                (chunk, convert) = bulk_threads.run(copy).await??;
             }
             Ok((chunk.into(), rest.map(|rest| (rest, convert))))
         };

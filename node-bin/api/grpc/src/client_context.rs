@@ -18,8 +18,6 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use super::error::{Result, ServerError};
-#[doc(hidden)]
-pub use crate::compat::Caller;
 
 // These keys are `HeaderName`s because the map would otherwise parse a string on every lookup.
 
@@ -64,7 +62,6 @@ pub struct ClientContext {
     user: OnceLock<Bytes>,
     /// Whether every write is subject to admission control. If false, a connection may have a few small writes in
     /// flight that are exempt.
-    #[doc(hidden)]
     pub always_counts_writes: bool,
     /// Whether a half-closed watch stream ends with its last watcher. On the network it stays open, as in etcd.
     pub(crate) closes_idle_watch: bool,
@@ -95,7 +92,6 @@ impl ClientContext {
     }
 
     /// Creates the context for an in-process request, authenticated by `token`.
-    #[doc(hidden)]
     pub fn local(token: Option<HeaderValue>) -> ClientContext {
         ClientContext {
             client: ClientInfo {
@@ -118,7 +114,6 @@ impl ClientContext {
     }
 
     /// Sets the memory budget account to which the RPC is charged, unless the RPC already has an account.
-    #[doc(hidden)]
     #[inline]
     pub fn charge_to(&mut self, account: &Account) {
         self.account.get_or_insert_with(|| account.clone());
@@ -247,7 +242,7 @@ fn parse_timeout(value: &HeaderValue) -> Option<Duration> {
 mod tests {
     use super::*;
 
-    fn client_context(metadata: &[(&'static str, &str)]) -> Result<ClientContext, ServerError> {
+    fn client_context(metadata: &[(&'static str, &str)]) -> Result<ClientContext> {
         let metadata = metadata
             .iter()
             .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));

@@ -24,10 +24,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         let mut urls = parse_peer_urls(&request.peer_urls)?;
         urls.sort();
         self.admin().await?;
-        let (member, members) = self
-            .backend
-            .try_member_add(urls, request.is_learner)
-            .await?;
+        let (member, members) = self.backend.member_add(urls, request.is_learner).await?;
         Ok(MemberAddResponse {
             header: Some(self.backend.header()),
             member: Some(member_to_pb(&member)),
@@ -41,7 +38,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         request: MemberRemoveRequest,
     ) -> Result<MemberRemoveResponse> {
         self.admin().await?;
-        let members = self.backend.try_member_remove(MemberId(request.id)).await?;
+        let members = self.backend.member_remove(MemberId(request.id)).await?;
         Ok(MemberRemoveResponse {
             header: Some(self.backend.header()),
             members: members_to_pb(&members),
@@ -57,7 +54,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         let urls = parse_peer_urls(&request.peer_urls)?;
         self.admin().await?;
         let id = MemberId(request.id);
-        let members = self.backend.try_member_update(id, urls).await?;
+        let members = self.backend.member_update(id, urls).await?;
         Ok(MemberUpdateResponse {
             header: Some(self.backend.header()),
             members: members_to_pb(&members),
@@ -67,7 +64,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
     /// Lists the members, with a linearizable read if requested.
     pub async fn member_list(&self, request: MemberListRequest) -> Result<MemberListResponse> {
         if request.linearizable {
-            self.backend.try_wait_linearizable().await?;
+            self.backend.wait_linearizable().await?;
         }
         self.user().await?;
         Ok(MemberListResponse {
@@ -83,10 +80,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
     ) -> Result<MemberPromoteResponse> {
         self.admin().await?;
         let id = MemberId(request.id);
-        let members = self
-            .backend
-            .try_member_promote(id, self.client.token())
-            .await?;
+        let members = self.backend.member_promote(id, self.client.token()).await?;
         Ok(MemberPromoteResponse {
             header: Some(self.backend.header()),
             members: members_to_pb(&members),

@@ -44,7 +44,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         let target =
             parse_target_version(version).ok_or(ApplyError::WrongDowngradeVersionFormat)?;
         self.cluster_version()?;
-        self.backend.try_wait_linearizable().await?;
+        self.backend.wait_linearizable().await?;
         let current = self.cluster_version()?;
         if !may_start_downgrade(current, target) {
             return Err(ApplyError::InvalidDowngradeTargetVersion.into());
@@ -62,16 +62,16 @@ impl<B: ServerBackend> Rpc<'_, B> {
             ver: target.to_string(),
         };
         let proposal = Request::DowngradeInfoSet(request);
-        self.try_propose_as(admin, proposal).await?;
+        self.propose_as(admin, proposal).await?;
         Ok(current)
     }
 
     /// Cancels the downgrade in progress. Since etcd 3.6, it is not an error if there is none.
     async fn cancel_downgrade(&self, admin: Identity) -> Result<Version> {
-        self.backend.try_wait_linearizable().await?;
+        self.backend.wait_linearizable().await?;
         if self.backend.reader().membership().downgrade().is_some() {
             let proposal = Request::DowngradeInfoSet(DowngradeInfoSetRequest::default());
-            self.try_propose_as(admin, proposal).await?;
+            self.propose_as(admin, proposal).await?;
         } else {
             tracing::warn!(error = %ApplyError::NoInflightDowngrade, "failed to cancel downgrade");
         }

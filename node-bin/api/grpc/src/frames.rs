@@ -112,13 +112,6 @@ enum Source<B> {
     ClientPort(IncomingBody, Option<Account>),
 }
 
-// `FrameReader` is unwind safe in published versions of this crate, and must remain so for compatibility. These impls
-// are justified because `Source` shares only counters and lock-protected buffers with the client port.
-impl<B: UnwindSafe> UnwindSafe for Source<B> {}
-impl<B: RefUnwindSafe> RefUnwindSafe for Source<B> {}
-impl UnwindSafe for RequestPermit {}
-impl RefUnwindSafe for RequestPermit {}
-
 impl<B: Body<Data = Bytes> + Unpin> Source<B> {
     fn is_end_stream(&self) -> bool {
         match self {

@@ -4,7 +4,7 @@
 use std::{future::pending, sync::Arc, time::Duration};
 
 use kvstore::pb::method_table::WhenBehind;
-use node_member_core::{backend::ServerBackend, error::RequestError};
+use node_member_core::backend::ServerBackend;
 use parking_lot::Mutex;
 use raft_node::Fault;
 use tokio_util::sync::CancellationToken;
@@ -70,7 +70,7 @@ impl Interruptions {
             cancel.cancelled().await;
             match this.stop.is_cancelled() {
                 true => ServerError::Stopped,
-                false => RequestError::Unhealthy(this.period.lock().fault).into(),
+                false => ServerError::from(this.period.lock().fault).into(),
             }
         }
     }
@@ -119,7 +119,7 @@ impl Interruptions {
     pub(super) fn rejection(&self, policy: WhenBehind) -> Option<ServerError> {
         let period = self.period.lock();
         let is_rejected = policy == WhenBehind::Terminates && period.is_behind;
-        is_rejected.then(|| RequestError::Unhealthy(period.fault).into())
+        is_rejected.then(|| ServerError::from(period.fault).into())
     }
 }
 

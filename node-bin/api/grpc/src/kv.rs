@@ -52,7 +52,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         check::range(&request)?;
         let _span = self.start_step_span(&request);
         if !request.serializable {
-            self.backend.try_wait_linearizable().await?;
+            self.backend.wait_linearizable().await?;
         }
         let operation = Operation::Range(&request);
         let user = self.authorize_read(operation).await?;
@@ -167,7 +167,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
             request = Box::pin(self.check_history(request)).await?;
         }
         let guards = Guards::add_to(&mut request);
-        let mut response = self.try_propose_as(user, Request::Txn(request)).await?;
+        let mut response = self.propose_as(user, Request::Txn(request)).await?;
         guards.remove_from(&mut response);
         match response {
             Response::Deferred(deferred) => Box::pin(self.respond_applied(deferred)).await,
@@ -178,10 +178,10 @@ impl<B: ServerBackend> Rpc<'_, B> {
     /// Rejects a write transaction that would fail now. If several of its operations would, this reports the first, as
     /// etcd does, whereas the guards come last.
     async fn check_history(&self, request: TxnRequest) -> Result<TxnRequest> {
-        self.backend.try_wait_linearizable().await?;
+        self.backend.wait_linearizable().await?;
         let reader = self.backend.reader().clone();
         let check_txn = move || reader.check_txn(&request).map(|()| request);
-        Ok(self.backend.offload().disk().try_run(check_txn).await??)
+        Ok(self.backend.offload().disk().run(check_txn).await??)
     }
 
     async fn txn_read_only(&self, request: TxnRequest) -> Result<KvResponse<TxnResponse>> {
@@ -191,7 +191,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
                 .all(|op| matches!(&op.request, Some(Op::RequestRange(range)) if predicate(range)))
         };
         if !all_ranges(|range| range.serializable) {
-            self.backend.try_wait_linearizable().await?;
+            self.backend.wait_linearizable().await?;
         }
         let operation = Operation::Txn(&request);
         let user = self.authorize_read(operation).await?;
@@ -223,7 +223,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         let _span = self.start_step_span(&request);
         let user = self.admin().await?;
         let proposal = Request::Compaction(request);
-        let response = self.try_propose_as(user, proposal).await?;
+        let response = self.propose_as(user, proposal).await?;
         let response = completed!(self.backend, response, Compaction)?;
         if request.physical {
             let is_done = || Ok(self.backend.reader().finished_compaction() >= request.revision);

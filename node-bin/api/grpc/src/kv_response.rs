@@ -38,9 +38,9 @@ pub(super) fn max_unchunked_bytes(account: &Account) -> usize {
 #[inline]
 fn try_unchunked_permit(account: &Account, length: usize) -> Option<Permit> {
     if length <= SMALL_BYTES && account.may_respond() {
-        return Some(account.charge(Kind::Answer, length));
+        return Some(account.charge(Kind::Response, length));
     }
-    (length <= max_unchunked_bytes(account)).then(|| account.try_acquire(Kind::Answer, length))?
+    (length <= max_unchunked_bytes(account)).then(|| account.try_acquire(Kind::Response, length))?
 }
 
 /// A response from the KV service.
@@ -63,7 +63,7 @@ impl<A> KvResponse<A> {
 enum PreparedResponse {
     Complete(Bytes, Summary, Permit),
     Chunked(StreamedResponse, Permit),
-    /// The response has to wait for a [`Kind::Whole`] permit of this many bytes.
+    /// The response has to wait for a [`Kind::Retained`] permit of this many bytes.
     NeedsPermit(Deferred, usize),
     Rejected(ServerError),
 }
@@ -119,7 +119,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
             }
             PreparedResponse::Chunked(response, permit) => (response, permit),
             PreparedResponse::NeedsPermit(deferred, bytes) => {
-                let permit = account.acquire(Kind::Whole, bytes).await?;
+                let permit = account.acquire(Kind::Retained, bytes).await?;
                 let response =
                     self.read_with_permit(move |reader| reader.stream_response(&deferred));
                 let response = response.await?;
@@ -158,7 +158,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         let offload = self.backend.offload();
         let reader = self.backend.reader();
         Ok(offload
-            .try_read_with_permit(reader, acquire_permit, read)
+            .read_with_permit(reader, acquire_permit, read)
             .await?)
     }
 }
@@ -172,10 +172,10 @@ fn prepare(
 ) -> Result<PreparedResponse, ApplyError> {
     let sort_bytes = reader.bytes_to_sort(&deferred)?;
     if sort_bytes > sort_bytes_max {
-        account.record_rejection(Kind::Whole);
+        account.record_rejection(Kind::Retained);
         return Ok(PreparedResponse::Rejected(ServerError::TooManyRequests));
     }
-    let sort_permit = account.try_acquire(Kind::Whole, sort_bytes);
+    let sort_permit = account.try_acquire(Kind::Retained, sort_bytes);
     if sort_permit.is_none() && sort_bytes > 0 {
         return Ok(PreparedResponse::NeedsPermit(deferred, sort_bytes));
     }
@@ -195,7 +195,7 @@ fn prepare(
     let held_bytes = response.bytes_held();
     let permit = sort_permit.filter(|permit| permit.bytes() >= held_bytes);
     Ok(
-        match permit.or_else(|| account.try_acquire(Kind::Whole, held_bytes)) {
+        match permit.or_else(|| account.try_acquire(Kind::Retained, held_bytes)) {
             Some(permit) => PreparedResponse::Chunked(response, permit),
             None => PreparedResponse::NeedsPermit(deferred, held_bytes.max(sort_bytes)),
         },

@@ -15,7 +15,7 @@ use kvstore::{
     },
     quota::LEASE_COST,
 };
-use node_member_core::{backend::ServerBackend, error::MemberError};
+use node_member_core::backend::ServerBackend;
 use prost::Message;
 
 use super::{
@@ -38,7 +38,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         let _span = self.start_step_span(&request);
         let user = self.user().await?;
         let proposal = Request::LeaseGrant(request);
-        let response = self.try_propose_as(user, proposal).await?;
+        let response = self.propose_as(user, proposal).await?;
         completed!(self.backend, response, LeaseGrant)
     }
 
@@ -78,7 +78,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
             let header = self.current_header();
             let span = self.start_step_span(&request);
             let ttl = match self.backend.renew_lease(id).await {
-                Err(MemberError::Apply(ApplyError::LeaseNotFound)) => 0,
+                Err(ServerError::Apply(ApplyError::LeaseNotFound)) => 0,
                 result => result?,
             };
             drop(span);
@@ -107,7 +107,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
     ) -> Result<LeaseTimeToLiveResponse> {
         let user = self.user().await?;
         let mut response = match self.backend.lease_time_to_live(request).await {
-            Err(MemberError::Apply(ApplyError::LeaseNotFound)) => LeaseTimeToLiveResponse {
+            Err(ServerError::Apply(ApplyError::LeaseNotFound)) => LeaseTimeToLiveResponse {
                 id: request.id,
                 ttl: UNKNOWN_LEASE_TTL,
                 ..Default::default()

@@ -16,7 +16,6 @@ pub mod check;
 pub mod chunked;
 pub mod client_context;
 pub mod cluster;
-mod compat;
 mod concurrency;
 mod downgrade;
 mod election;
@@ -52,5 +51,3 @@ mod storage;
 pub mod stream;
 mod usage;
 pub mod watch;
-#[doc(hidden)]
-pub use crate::compat::{call, caller};

@@ -94,7 +94,7 @@ impl<B> CountedRequest<'_, B> {
     pub(super) fn record_request<Q: Any>(&mut self, request: &Q) {
         if let Some(key) = first_key(request) {
             self.source.prefix.fill(group(key));
-            if let Some(metrics) = self.rpc.services.prefix_metrics.get() {
+            if let Some(metrics) = &self.rpc.services.prefix_metrics {
                 metrics.count_request(key);
             }
         }
@@ -156,7 +156,6 @@ impl<B> Drop for CountedRequest<'_, B> {
 
 impl<B> Services<B> {
     /// Counts a request that was rejected before it was read, so that its user and key are unknown.
-    #[doc(hidden)]
     pub fn count_unread(&self, path: &str, remote: SocketAddr) {
         if let Some(method) = self.metrics.method(path) {
             self.load

@@ -30,7 +30,7 @@ pub(crate) async fn log_in(
     backend: &impl ServerBackend,
     request: AuthenticateRequest,
 ) -> Result<AuthenticateResponse> {
-    backend.try_wait_linearizable().await?;
+    backend.wait_linearizable().await?;
     loop {
         let auth = backend.reader().auth();
         if !auth.enabled() {
@@ -89,10 +89,7 @@ async fn propose(backend: &impl ServerBackend, name: Bytes) -> Result<Authentica
         ..Default::default()
     };
     let proposal = Request::Authenticate(login);
-    match backend
-        .try_propose_as(Identity::default(), proposal)
-        .await?
-    {
+    match backend.propose_as(Identity::default(), proposal).await? {
         Response::Authenticate(response) => Ok(response),
         _ => Err(unexpected_response_error("Authenticate")),
     }

@@ -17,7 +17,7 @@ use kvstore::{
     version::storage_version,
 };
 use node_admission::in_flight::Kind;
-use node_member_core::{backend::ServerBackend, error::RequestError};
+use node_member_core::backend::ServerBackend;
 use tokio::{
     sync::oneshot::{self, error::TryRecvError},
     time::Instant,
@@ -49,8 +49,8 @@ impl<B: ServerBackend> Rpc<'_, B> {
         if raft_status.leader.is_none() {
             errors.push(ServerError::NoLeader.to_string());
         }
-        let fault = self.backend.trouble();
-        errors.extend(fault.map(|fault| RequestError::Unhealthy(fault).to_string()));
+        let fault = self.backend.fault();
+        errors.extend(fault.map(|fault| ServerError::from(fault).to_string()));
         errors.extend(reader.alarms().iter().map(format_alarm));
         Ok(StatusResponse {
             header: self.current_header(),
@@ -122,16 +122,13 @@ impl<B: ServerBackend> Rpc<'_, B> {
         let _permit = self
             .client
             .account()
-            .acquire(Kind::Whole, BUFFERED_BYTES)
+            .acquire(Kind::Retained, BUFFERED_BYTES)
             .await?;
         let reader = self.backend.reader();
         let offload = self.backend.offload();
         self.commit_database().await?;
         let snapshot_reader = reader.clone();
-        let image = offload
-            .disk()
-            .try_run(move || snapshot_reader.image())
-            .await?;
+        let image = offload.disk().run(move || snapshot_reader.image()).await?;
         let image = image.map_err(|error| ServerError::Other(error.to_string()))?;
         let version = storage_version(reader.cluster_version());
         let version = version.map_or_else(String::new, |version| version.to_string());
@@ -155,7 +152,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         let hash_future =
             self.backend
                 .offload()
-                .try_read_with_permit(reader, ready(Ok(())), Reader::hash);
+                .read_with_permit(reader, ready(Ok(())), Reader::hash);
         let (hash, revision) = hash_future.await?;
         Ok(HashResponse {
             header: self.header_at(revision),
@@ -171,7 +168,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         let (hash, revision) = self
             .backend
             .offload()
-            .try_read_with_permit(reader, ready(Ok(())), hash)
+            .read_with_permit(reader, ready(Ok(())), hash)
             .await?;
         Ok(HashKvResponse {
             header: self.header_at(revision),
@@ -189,7 +186,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
             self.admin().await?
         };
         let proposal = Request::Alarm(request);
-        let response = self.try_propose_as(user, proposal).await?;
+        let response = self.propose_as(user, proposal).await?;
         completed!(self.backend, response, Alarm)
     }
 

@@ -144,33 +144,19 @@ pub struct GrpcRequest {
 }
 
 impl GrpcRequest {
-    #[doc(hidden)]
     pub fn path(&self) -> &str {
         self.path.path()
     }
 
     /// The client's address, unless the request's metadata is malformed.
-    #[doc(hidden)]
     pub fn remote(&self) -> Option<SocketAddr> {
         self.client_context.as_ref().ok().map(ClientContext::remote)
     }
 }
 
 impl<B: ServerBackend> Services<B> {
-    /// Parses a request's headers. The RPC's timeout starts now.
-    pub fn open(&self, request: Request<RequestBody>, client: ClientInfo) -> GrpcRequest {
-        let (head, body) = request.into_parts();
-        let frames = FrameReader::new(body, self.options.receive_max).with_encoding(&head.headers);
-        GrpcRequest {
-            path: head.uri,
-            client_context: ClientContext::new(client, head.headers),
-            messages: RequestMessages::Grpc(frames),
-        }
-    }
-
-    /// Like [`open`](Self::open), but charges the request to `account`.
-    #[doc(hidden)]
-    pub fn open_with_account(
+    /// Parses a request's headers, and charges the request to `account`. The RPC's timeout starts now.
+    pub fn open(
         &self,
         request: Request<IncomingBody>,
         client: ClientInfo,
@@ -221,9 +207,8 @@ impl<B: ServerBackend> Services<B> {
     }
 
     /// Records an RPC that admission control rejected before it started, and returns the error to send.
-    #[doc(hidden)]
     pub fn reject(&self, path: &str) -> ServerError {
-        let error = ServerError::overloaded(Traffic::for_path(path));
+        let error = crate::error::overloaded(Traffic::for_path(path));
         if let Some(method) = self.metrics.method(path) {
             method.started();
             method.handled(error.code(), Duration::ZERO);
@@ -232,7 +217,6 @@ impl<B: ServerBackend> Services<B> {
     }
 
     /// Handles one RPC from gRPC or the JSON gateway. A large response is returned in chunks.
-    #[doc(hidden)]
     pub async fn handle(
         self: &Arc<Self>,
         path: &str,

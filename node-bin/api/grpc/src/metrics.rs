@@ -9,8 +9,6 @@ use std::{
     time::Duration,
 };
 
-#[doc(hidden)]
-pub use crate::compat::Flow;
 use kvstore::{
     pb::method_table::Properties,
     watch::{Content, Notification},

@@ -5,7 +5,7 @@
 //! does.
 
 use kvstore::{ApplyError, Operation, auth::Identity};
-use node_member_core::backend::{ServerBackend, try_identify};
+use node_member_core::backend::{ServerBackend, identify};
 
 use super::{error::Result, services::Rpc};
 
@@ -25,8 +25,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
                 auth_revision: self.backend.reader().auth().revision(),
             });
         }
-        let user =
-            try_identify(self.backend, self.client.token(), self.client.common_name()).await?;
+        let user = identify(self.backend, self.client.token(), self.client.common_name()).await?;
         self.client.set_user(&user.username);
         Ok(user)
     }
@@ -63,7 +62,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         }
         // This member's state may be stale: the permission may have just been granted, or an alarm cleared, through
         // another member. Catch up with all committed entries and check again.
-        Box::pin(self.backend.try_wait_linearizable()).await?;
+        Box::pin(self.backend.wait_linearizable()).await?;
         let user = self.identify().await?;
         reader.permit(&user, &operation)?;
         Ok(user)
@@ -80,7 +79,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         if user.auth_revision <= checked_revision {
             return Ok(user);
         }
-        Box::pin(self.backend.try_wait_linearizable()).await?;
+        Box::pin(self.backend.wait_linearizable()).await?;
         let checked_revision = local_revision();
         let mut user = Box::pin(self.authorize(operation)).await?;
         // Other signers use a revision that the cluster never reaches.

@@ -11,11 +11,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use kvstore::{Request, Response, auth::Identity};
 use node_admission::in_flight::UNCOUNTED_PROPOSAL_BYTES;
-use node_member_core::{
-    backend::ServerBackend,
-    error::{MemberError, RequestError},
-    request::limits,
-};
+use node_member_core::{backend::ServerBackend, error::ServerError, request::limits};
 use prost::Message;
 use tokio::{runtime::Handle, time::timeout};
 
@@ -24,12 +20,12 @@ use super::{
     services::{Rpc, Services},
 };
 
-type ProposalResult = Result<Response, RequestError>;
+type ProposalResult = Result<Response>;
 
 impl<'a, B: ServerBackend> Rpc<'a, B> {
-    /// Waits for a proposal permit, then calls [`ServerBackend::try_propose_as`]. If the RPC is being traced, span
+    /// Waits for a proposal permit, then calls [`ServerBackend::propose_as`]. If the RPC is being traced, span
     /// events are recorded before and after the proposal.
-    pub(crate) async fn try_propose_as(&self, user: Identity, request: Request) -> ProposalResult {
+    pub(crate) async fn propose_as(&self, user: Identity, request: Request) -> ProposalResult {
         let bytes = match self.client.always_counts_writes {
             true => payload_size(&request).max(UNCOUNTED_PROPOSAL_BYTES),
             false => payload_size(&request),
@@ -44,11 +40,11 @@ impl<'a, B: ServerBackend> Rpc<'a, B> {
             span.event("Send raft proposal");
         }
         let result = if permit.is_quiet() {
-            self.backend.try_propose_as(user, request).await
+            self.backend.propose_as(user, request).await
         } else {
             let backend = Arc::clone(&self.services.backend);
             let proposal = async move {
-                let result = backend.try_propose_as(user, request).await;
+                let result = backend.propose_as(user, request).await;
                 if is_applied(&result) {
                     permit.applied();
                 }
@@ -66,10 +62,10 @@ impl<'a, B: ServerBackend> Rpc<'a, B> {
 
     /// Chooses the error for a proposal that never got a permit. If Raft is not making progress, the error says so, so
     /// that the client can try another member.
-    fn diagnose_permit_error(&self, error: MemberError) -> RequestError {
-        match self.backend.trouble() {
-            Some(fault) if fault != raft_node::Fault::Damaged => RequestError::Unhealthy(fault),
-            _ if self.backend.status().leader.is_none() => MemberError::Timeout.into(),
+    fn diagnose_permit_error(&self, error: ServerError) -> ServerError {
+        match self.backend.fault() {
+            Some(fault) if fault != raft_node::Fault::Damaged => ServerError::from(fault),
+            _ if self.backend.status().leader.is_none() => ServerError::Timeout.into(),
             _ => error.into(),
         }
     }
@@ -77,10 +73,7 @@ impl<'a, B: ServerBackend> Rpc<'a, B> {
 
 #[inline]
 fn is_applied(result: &ProposalResult) -> bool {
-    matches!(
-        result,
-        Ok(_) | Err(RequestError::Member(MemberError::Apply(_)))
-    )
+    matches!(result, Ok(_) | Err(ServerError::Apply(_)))
 }
 
 /// Returns the encoded size of a request that carries keys and values, and 0 for any other request.

@@ -40,7 +40,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         check_order(&request)?;
         let _span = self.start_step_span(&Streamed(&request));
         if !request.serializable {
-            self.backend.try_wait_linearizable().await?;
+            self.backend.wait_linearizable().await?;
         }
         let user = self.authorize_read(Operation::Range(&request)).await?;
         let mut parts = Parts::new(request);
@@ -59,7 +59,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
             let permit = self
                 .client
                 .account()
-                .acquire(Kind::Answer, PART_BYTES)
+                .acquire(Kind::Response, PART_BYTES)
                 .await?;
             let mut response = self.read_with_permit(read).await?;
             if let Some(rest) = parts.advance(&mut response) {

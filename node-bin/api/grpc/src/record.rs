@@ -31,8 +31,6 @@ use super::{
     long_work::Summary,
     metrics::{MethodMetrics, RpcType},
 };
-#[doc(hidden)]
-pub use crate::compat::SlowAfter;
 
 /// How many bytes of a request are kept for logging. This is enough to include the keys of any request except a large
 /// transaction.

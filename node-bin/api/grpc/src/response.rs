@@ -173,7 +173,6 @@ fn error_trailers(error: ServerError) -> HeaderMap {
 }
 
 /// Builds the trailers for a status. The message is included even if it is empty.
-#[doc(hidden)]
 pub fn trailers(code: Code, message: &str) -> HeaderMap {
     let mut escaped = utf8_percent_encode(message, STATUS_ESCAPE_SET).to_string();
     // HTTP/2 forbids a space at either end of a value, and nghttp2 enforces that.

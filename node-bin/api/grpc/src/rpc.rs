@@ -191,7 +191,7 @@ impl<B: ServerBackend> Services<B> {
                 tokio::select! {
                     biased;
                     outcome = service => outcome.map_err(|error| match error {
-                        ServerError::TooManyRequests => ServerError::overloaded(traffic),
+                        ServerError::TooManyRequests => crate::error::overloaded(traffic),
                         error => error,
                     }),
                     error = interrupted => Err(error),
@@ -227,9 +227,7 @@ impl<B: ServerBackend> Services<B> {
             return Err(ServerError::NoLeader);
         }
         // A quorum can form before the member has found out whether it is the right one.
-        if self.gate.get().is_some_and(|gate| gate.is_local_only())
-            && !is_local(method.properties.effect, request)
-        {
+        if self.gate.is_local_only() && !is_local(method.properties.effect, request) {
             return Err(ServerError::NoLeader);
         }
         Ok(())

@@ -1,9 +1,6 @@
 //! State shared by all of a member's gRPC services.
 
-use std::{
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use kvstore::{
     Operation, Request, Response, pb::etcdserverpb::ResponseHeader, quota::Quota,
@@ -28,8 +25,6 @@ use super::{
     client_context::ClientContext, error::Result, interruption::Interruptions,
     metrics::GrpcMetrics, record::SlowThresholds,
 };
-#[doc(hidden)]
-pub use crate::compat::Call;
 use crate::load::LoadMeter;
 
 /// Settings for the gRPC services.
@@ -54,20 +49,33 @@ pub struct ServiceOptions {
     pub version: Version,
 }
 
+/// What limits and observes the requests. By default, only a budget of the default size does.
+#[derive(Default)]
+pub struct Controls {
+    /// The memory budget for requests and responses.
+    pub in_flight: InFlight,
+    /// Holds back requests until the member is ready for them.
+    pub gate: Arc<ReadinessGate>,
+    /// The quotas of `--quota-prefix`.
+    pub prefix_limits: Option<Arc<PrefixLimits>>,
+    /// The metrics of `--metrics-prefix`.
+    pub prefix_metrics: Option<Arc<PrefixMetrics>>,
+    /// The tracer, if `--enable-distributed-tracing` is set.
+    pub tracer: Option<Tracer>,
+}
+
 /// A member's gRPC services, shared by all its listeners.
 pub struct Services<B> {
-    #[doc(hidden)]
+    /// The member that executes the requests.
     pub backend: Arc<B>,
-    #[doc(hidden)]
+    /// The settings.
     pub options: ServiceOptions,
     pub(super) metrics: GrpcMetrics,
     pub(super) server_metrics: Arc<ServerMetrics>,
     /// When cancelled, terminates all streams and waiting RPCs.
-    #[doc(hidden)]
     pub stop: CancellationToken,
     pub(super) interruptions: Arc<Interruptions>,
     /// The in-flight budget, shared by all listeners.
-    #[doc(hidden)]
     pub in_flight: InFlight,
     /// The budget account for in-process requests.
     pub(super) local_account: Account,
@@ -75,14 +83,12 @@ pub struct Services<B> {
     pub(super) cleanup_tasks: Mutex<JoinSet<()>>,
     /// The status that the health service reports.
     pub is_serving: watch::Sender<bool>,
-    /// The per-prefix quotas. If `--quota-prefix` is given, they are set before the member starts serving clients.
-    pub prefix_limits: OnceLock<Arc<PrefixLimits>>,
-    /// The metrics of `--metrics-prefix`, which are set in the same way.
-    #[doc(hidden)]
-    pub prefix_metrics: OnceLock<Arc<PrefixMetrics>>,
-    /// The running member's readiness gate, which is set in the same way. Without one, nothing holds the member back.
-    #[doc(hidden)]
-    pub gate: OnceLock<Arc<ReadinessGate>>,
+    /// The quotas of `--quota-prefix`.
+    pub prefix_limits: Option<Arc<PrefixLimits>>,
+    /// The metrics of `--metrics-prefix`.
+    pub prefix_metrics: Option<Arc<PrefixMetrics>>,
+    /// Holds back requests until the member is ready for them.
+    pub gate: Arc<ReadinessGate>,
     pub(super) load: LoadMeter,
     /// Held while a load report is built. Reports bypass admission control, so this bounds their memory and CPU usage.
     pub(super) load_reports: Arc<tokio::sync::Mutex<()>>,
@@ -98,41 +104,15 @@ impl<B: ServerBackend> Services<B> {
         server_metrics: Arc<ServerMetrics>,
         options: ServiceOptions,
         stop: CancellationToken,
+        controls: Controls,
     ) -> Arc<Services<B>> {
-        Services::traced(backend, metrics, server_metrics, options, stop, None)
-    }
-
-    /// Like [`new`](Self::new), but traces RPCs with `tracer`.
-    pub fn traced(
-        backend: Arc<B>,
-        metrics: GrpcMetrics,
-        server_metrics: Arc<ServerMetrics>,
-        options: ServiceOptions,
-        stop: CancellationToken,
-        tracer: Option<Tracer>,
-    ) -> Arc<Services<B>> {
-        let in_flight = InFlight::default();
-        Services::budgeted(
-            backend,
-            metrics,
-            server_metrics,
-            options,
-            stop,
-            tracer,
+        let Controls {
             in_flight,
-        )
-    }
-
-    /// Like [`traced`](Self::traced), but uses the given in-flight budget instead of one of the default size.
-    pub fn budgeted(
-        backend: Arc<B>,
-        metrics: GrpcMetrics,
-        server_metrics: Arc<ServerMetrics>,
-        options: ServiceOptions,
-        stop: CancellationToken,
-        tracer: Option<Tracer>,
-        in_flight: InFlight,
-    ) -> Arc<Services<B>> {
+            gate,
+            prefix_limits,
+            prefix_metrics,
+            tracer,
+        } = controls;
         Arc::new(Services {
             local_account: in_flight.local_account(),
             in_flight,
@@ -144,9 +124,9 @@ impl<B: ServerBackend> Services<B> {
             stop,
             cleanup_tasks: Mutex::default(),
             is_serving: watch::Sender::new(true),
-            prefix_limits: OnceLock::new(),
-            gate: OnceLock::new(),
-            prefix_metrics: OnceLock::new(),
+            prefix_limits,
+            gate,
+            prefix_metrics,
             load: LoadMeter::new(Instant::now()),
             load_reports: Arc::default(),
             tracer,
@@ -155,13 +135,11 @@ impl<B: ServerBackend> Services<B> {
 
     /// Closes client streams when the member cannot keep up with the cluster. `fault` is the cause. Pass `None` to
     /// accept new streams again.
-    #[doc(hidden)]
     pub fn close_streams_while_behind(&self, fault: Option<Fault>) {
         self.interruptions.set_behind(fault);
     }
 
     /// Updates the status that the health service reports.
-    #[doc(hidden)]
     pub fn set_health(&self, is_ready: bool, health: Health) {
         let is_serving = is_ready && health == Health::Well;
         let update = |current: &mut bool| std::mem::replace(current, is_serving) != is_serving;
@@ -217,7 +195,7 @@ impl<'a, B: ServerBackend> Rpc<'a, B> {
     /// Same as [`authorize`](Self::authorize) and [`ServerBackend::propose_as`].
     pub async fn propose(&self, request: Request) -> Result<Response> {
         let user = self.authorize(Operation::from(&request)).await?;
-        Ok(self.try_propose_as(user, request).await?)
+        Ok(self.propose_as(user, request).await?)
     }
 
     /// Starts a child span if the RPC is being traced. It is boxed so that it does not inflate the future of every RPC.

@@ -75,7 +75,7 @@ impl SnapshotReader {
     /// Reads the next chunk on an offload thread and returns it as framed responses. The result is empty at the end of
     /// the file.
     async fn next_chunk(self, offload: &Offload) -> Result<(SnapshotReader, BytesMut)> {
-        let result = offload.disk().try_run(move || self.read()).await?;
+        let result = offload.disk().run(move || self.read()).await?;
         result.map_err(|error| ServerError::Other(format!("reading the database: {error}")))
     }
 

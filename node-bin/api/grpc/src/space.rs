@@ -17,14 +17,14 @@ use super::{
 impl<B: ServerBackend> Rpc<'_, B> {
     /// Enforces the `--quota-prefix` limits.
     pub(super) async fn check_prefix_quotas(&self, operation: Operation<'_>) -> Result<()> {
-        let Some(limits) = self.services.prefix_limits.get() else {
+        let Some(limits) = &self.services.prefix_limits else {
             return Ok(());
         };
         // Boxed so that it does not inflate the future of every RPC.
         Box::pin(async {
             // Authorize first, so that an unauthorized client can neither use up a limit nor learn which keys exist.
             self.authorize(operation).await?;
-            Ok(limits.try_admit(self.backend, operation).await?)
+            Ok(limits.admit(self.backend, operation).await?)
         })
         .await
     }

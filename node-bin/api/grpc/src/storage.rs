@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use node_member_core::{backend::ServerBackend, error::RequestError};
+use node_member_core::{backend::ServerBackend, error::ServerError};
 use raft_node::Fault;
 use tokio::time::{Instant, sleep};
 
@@ -32,10 +32,10 @@ impl<B: ServerBackend> Rpc<'_, B> {
             if !reader.disk_is_full() {
                 last_had_space_at = Instant::now();
             } else if last_had_space_at.elapsed() >= timeout {
-                return Err(RequestError::Unhealthy(Fault::DiskFull).into());
+                return Err(ServerError::from(Fault::DiskFull).into());
             }
             if reader.commit_duration() > COMMIT_TIMEOUT {
-                return Err(RequestError::Unhealthy(Fault::DiskStalled).into());
+                return Err(ServerError::from(Fault::DiskStalled).into());
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -102,7 +102,7 @@ impl<A: Message> Responses<A> {
                 AppendOutcome::All => break,
                 AppendOutcome::Partial => self.send_buffer.wait_until_empty().await,
                 AppendOutcome::NeedsPermit(account, length) => {
-                    permit = Some(account.acquire(Kind::Answer, length).await?);
+                    permit = Some(account.acquire(Kind::Response, length).await?);
                 }
             }
         }
@@ -137,7 +137,7 @@ impl<A: Message> Responses<A> {
                 true => remaining.min(account.chunk_bytes()),
                 false => remaining,
             };
-            let permit = account.acquire(Kind::Answer, bytes).await?;
+            let permit = account.acquire(Kind::Response, bytes).await?;
             let mut chunk = BytesMut::with_capacity(frames::PREFIX_BYTES + bytes);
             if remaining == length {
                 chunk.put_u8(0);
@@ -176,7 +176,6 @@ pub enum Next {
 
 impl ReplyStream {
     /// Creates the stream, passing the handler a sender for its responses.
-    #[doc(hidden)]
     pub fn new<A, F>(
         record: Record,
         method: Arc<MethodMetrics>,
@@ -268,7 +267,7 @@ mod tests {
 
     fn reply_stream<F>(serve: impl FnOnce(Responses<Bytes>) -> F) -> ReplyStream
     where
-        F: Future<Output = Result<(), ServerError>> + Send + 'static,
+        F: Future<Output = Result<()>> + Send + 'static,
     {
         let remote = SocketAddr::from(([127, 0, 0, 1], 9));
         let record = Record::start(&method(), remote, SlowThresholds::NEVER);
@@ -363,7 +362,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_request_stream_ends_after_the_last_message_or_an_error() {
-        let requests = |messages: Vec<Result<Bytes, ServerError>>| {
+        let requests = |messages: Vec<Result<Bytes>>| {
             let messages = RequestMessages::Messages(stream::iter(messages).boxed());
             Requests::<WatchRequest>::new(messages, method())
         };

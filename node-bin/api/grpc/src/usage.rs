@@ -67,7 +67,6 @@ impl<B: ServerBackend> Rpc<'_, B> {
 impl<B: ServerBackend> Services<B> {
     /// Divides the counted load into time slots until the future is dropped. Without it, every report covers the whole
     /// time since startup.
-    #[doc(hidden)]
     pub async fn rotate_load(self: Arc<Self>) {
         loop {
             sleep(SLOT_DURATION).await;

@@ -15,7 +15,7 @@ use kvstore::{
     watch::{Content, MessageCursor, Notification, WatchMessage, WatchStream},
 };
 use node_admission::in_flight::SMALL_BYTES;
-use node_member_core::{backend::ServerBackend, error::RequestError};
+use node_member_core::backend::ServerBackend;
 use raft_node::Fault;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
@@ -63,7 +63,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
                 },
                 notification = stream.next_or_broken() => {
                     // This error makes the client resume its watches, on another member if it knows one.
-                    let notification = notification.ok_or(RequestError::Unhealthy(Fault::Damaged))?;
+                    let notification = notification.ok_or(ServerError::from(Fault::Damaged))?;
                     let send_result = self.send_events(&stream, notification, &responses).await;
                     self.count_stream_failure("send", "watch", send_result)?;
                 }

@@ -39,7 +39,6 @@ pub struct Access {
 
 impl Access {
     /// Applies the host allowlist to these routes, without adding CORS headers.
-    #[doc(hidden)]
     pub fn restrict_hosts(self, routes: Router) -> Router {
         routes.route_layer(from_fn_with_state(Arc::new(self), enforce_host))
     }
@@ -48,7 +47,6 @@ impl Access {
     ///
     /// `has_client_certificates` says whether TLS clients must present one. A browser presents its certificate no matter
     /// which page made the request, so `*` is then not enough.
-    #[doc(hidden)]
     pub fn restrict_origins(self, routes: Router, has_client_certificates: bool) -> Router {
         let state = (Arc::new(self), has_client_certificates);
         routes.route_layer(from_fn_with_state(state, enforce_origin))

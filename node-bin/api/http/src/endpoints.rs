@@ -21,7 +21,7 @@ use node_go::http::{
     redirect_to_clean_path,
 };
 use node_member_core::{
-    backend::ServerBackend, error::MemberError, peers::versions::Versions,
+    backend::ServerBackend, error::ServerError, peers::versions::Versions,
     readiness::ReadinessGate, server::RunningMember,
 };
 use node_telemetry::metrics::{self, HealthCheck, Metrics, ServerMetrics};
@@ -71,10 +71,10 @@ impl ClientState for RunningMember {
         if !serializable {
             // Only linearizable health checks fail when the member has a fault such as a full disk. Local reads still
             // work, and a restart would not help.
-            if let Some(fault) = self.trouble() {
-                return Err(MemberError::from(fault).to_string());
+            if let Some(fault) = self.fault() {
+                return Err(ServerError::from(fault).to_string());
             }
-            self.try_wait_linearizable()
+            self.wait_linearizable()
                 .await
                 .map_err(|error| error.to_string())?;
         }
@@ -110,7 +110,6 @@ impl ClientState for RunningMember {
 }
 
 /// A member whose linearizable health checks fail until it has passed its readiness gate.
-#[doc(hidden)]
 pub struct GatedMember {
     pub member: Arc<RunningMember>,
     pub gate: Arc<ReadinessGate>,
@@ -135,7 +134,7 @@ impl ClientState for GatedMember {
 
     async fn read(&self, serializable: bool) -> Result<(), String> {
         // A local fault is the more useful reason, and the member reports it itself.
-        if !serializable && self.member.trouble().is_none() {
+        if !serializable && self.member.fault().is_none() {
             if let Some(reason) = self.gate.blocked_reason() {
                 return Err(format!("members file: {reason}"));
             }

@@ -16,7 +16,6 @@ mod request;
 mod response;
 mod routes;
 pub(crate) mod to_json;
-#[doc(hidden)]
 pub mod upgrade;
 
 use std::{sync::Arc, time::Duration};
@@ -45,7 +44,6 @@ use node_grpc::{
 use node_member_core::backend::ServerBackend;
 use tonic::Code;
 
-#[doc(hidden)]
 pub use self::errors::ErrorFormat;
 
 /// Path prefixes of the gateway. The second is a legacy alias for the first.
@@ -75,7 +73,6 @@ fn strip_gateway_prefix(path: &str) -> Option<&str> {
 }
 
 /// Returns the admission control class of an HTTP request with this path.
-#[doc(hidden)]
 pub fn traffic_class(path: &str) -> Traffic {
     const PROBES: [&str; 5] = ["/health", "/livez", "/readyz", "/metrics", "/version"];
     match strip_gateway_prefix(path).and_then(routes::method) {

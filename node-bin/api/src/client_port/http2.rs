@@ -95,7 +95,7 @@ where
             state: State::Handshaking(options.handshake(io)),
             output,
             streams,
-            unsent_permit: account.charge(Kind::Answer, 0),
+            unsent_permit: account.charge(Kind::Response, 0),
             windows,
             keepalive,
             is_closing: false,

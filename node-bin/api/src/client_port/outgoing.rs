@@ -43,7 +43,7 @@ impl Chunk {
     pub(super) fn new(bytes: Bytes, account: &Account) -> Chunk {
         account.progress().unwritten.fetch_add(1, Relaxed);
         Chunk {
-            permit: account.charge(Kind::Answer, bytes.len() + FRAME_OVERHEAD_BYTES),
+            permit: account.charge(Kind::Response, bytes.len() + FRAME_OVERHEAD_BYTES),
             bytes,
             progress: None,
             writes_when_queued: 0,
@@ -57,7 +57,7 @@ impl Chunk {
         account.progress().unwritten.fetch_add(1, Relaxed);
         Chunk {
             bytes: self.bytes.split_to(length),
-            permit: account.charge(Kind::Answer, FRAME_OVERHEAD_BYTES),
+            permit: account.charge(Kind::Response, FRAME_OVERHEAD_BYTES),
             progress: (self.progress.as_ref()).map(|(progress, _)| (Arc::clone(progress), 0)),
             writes_when_queued: self.writes_when_queued,
         }
@@ -66,7 +66,7 @@ impl Chunk {
     /// Whether the connection has so little unsent data that it cannot make other clients wait for memory, even if its
     /// own client never reads that data.
     pub(super) fn is_quiet(&self) -> bool {
-        self.permit.account().is_quiet(Kind::Answer)
+        self.permit.account().is_quiet(Kind::Response)
     }
 }
 

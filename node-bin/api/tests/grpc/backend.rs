@@ -31,7 +31,7 @@ use node_config::{AuthToken, Url};
 use node_member_core::{
     backend::{LeaseBackend, MembershipBackend, ServerBackend},
     deadlines::Deadlines,
-    error::MemberError,
+    error::ServerError,
 };
 use node_upkeep::watchers;
 use parking_lot::Mutex;
@@ -65,7 +65,7 @@ pub(crate) struct TestMember {
     pub leader: AtomicU64,
     pub learner: AtomicBool,
     /// Errors for the next proposals, reads and leadership transfers.
-    pub failures: Mutex<VecDeque<MemberError>>,
+    pub failures: Mutex<VecDeque<ServerError>>,
     /// Each proposal needs a permit.
     pub gate: Semaphore,
     waiting: AtomicUsize,
@@ -177,7 +177,7 @@ impl TestMember {
         let (store, index) = &mut *self.store.lock();
         let applied = store.apply(*index, TERM, &data).unwrap();
         *index += 1;
-        if let Some(side_effect) = &applied.duty {
+        if let Some(side_effect) = &applied.side_effect {
             self.authentication.tokens.apply(side_effect);
         }
         store.publish().unwrap();
@@ -194,7 +194,7 @@ impl TestMember {
         self.store.lock().0.flush().unwrap();
     }
 
-    fn take_injected_failure(&self) -> Result<(), MemberError> {
+    fn take_injected_failure(&self) -> Result<(), ServerError> {
         self.failures.lock().pop_front().map_or(Ok(()), Err)
     }
 
@@ -203,12 +203,12 @@ impl TestMember {
         kind: ConfChangeType,
         id: MemberId,
         context: Vec<u8>,
-    ) -> Result<Vec<Member>, MemberError> {
+    ) -> Result<Vec<Member>, ServerError> {
         self.take_injected_failure()?;
         let (store, index) = &mut *self.store.lock();
         let outcome = apply_conf_change(store, *index, kind, id, context);
         *index += 1;
-        outcome.map_err(MemberError::Apply)?;
+        outcome.map_err(ServerError::Apply)?;
         Ok(store.reader().members())
     }
 }
@@ -307,30 +307,30 @@ impl ServerBackend for TestMember {
         &self.authentication
     }
 
-    async fn propose_as(&self, user: Identity, proposal: Request) -> Result<Response, MemberError> {
+    async fn propose_as(&self, user: Identity, proposal: Request) -> Result<Response, ServerError> {
         self.take_injected_failure()?;
         let _waiting = WaitingGuard::new(self);
         drop(self.gate.acquire().await.unwrap());
         let data = proposal.encode(&user.header(7));
         if data.len() > MAX_REQUEST_BYTES {
-            return Err(MemberError::RequestTooLarge);
+            return Err(ServerError::RequestTooLarge);
         }
         Ok(self.apply_data(data)?)
     }
 
-    async fn linearizable(&self) -> Result<(), MemberError> {
+    async fn wait_linearizable(&self) -> Result<(), ServerError> {
         self.reads.fetch_add(1, SeqCst);
         self.take_injected_failure()
     }
 
-    async fn move_leader(&self, transferee: MemberId) -> Result<(), MemberError> {
+    async fn move_leader(&self, transferee: MemberId) -> Result<(), ServerError> {
         self.take_injected_failure()?;
         if self
             .reader
             .member(transferee)
             .is_none_or(|member| member.is_learner)
         {
-            return Err(MemberError::BadLeaderTransferee);
+            return Err(ServerError::BadLeaderTransferee);
         }
         self.leader.store(transferee.0, SeqCst);
         Ok(())
@@ -338,7 +338,7 @@ impl ServerBackend for TestMember {
 }
 
 impl LeaseBackend for TestMember {
-    async fn renew_lease(&self, id: i64) -> Result<i64, MemberError> {
+    async fn renew_lease(&self, id: i64) -> Result<i64, ServerError> {
         self.take_injected_failure()?;
         match self.lessor.lock().renew(Instant::now(), id) {
             Renewal::Renewed { ttl_s } => Ok(ttl_s),
@@ -349,7 +349,7 @@ impl LeaseBackend for TestMember {
     async fn lease_time_to_live(
         &self,
         request: LeaseTimeToLiveRequest,
-    ) -> Result<LeaseTimeToLiveResponse, MemberError> {
+    ) -> Result<LeaseTimeToLiveResponse, ServerError> {
         let LeaseTimeToLiveRequest { id, keys } = request;
         self.take_injected_failure()?;
         let table = self.reader.leases();
@@ -380,7 +380,7 @@ impl MembershipBackend for TestMember {
         &self,
         peer_urls: Vec<Url>,
         is_learner: bool,
-    ) -> Result<(Member, Vec<Member>), MemberError> {
+    ) -> Result<(Member, Vec<Member>), ServerError> {
         let member = Member {
             id: MemberId(0xb0 + peer_urls.len() as u64),
             peer_urls: peer_urls.iter().map(Url::to_string).collect(),
@@ -397,7 +397,7 @@ impl MembershipBackend for TestMember {
         Ok((member, members))
     }
 
-    async fn member_remove(&self, id: MemberId) -> Result<Vec<Member>, MemberError> {
+    async fn member_remove(&self, id: MemberId) -> Result<Vec<Member>, ServerError> {
         self.change_membership(ConfChangeType::RemoveNode, id, vec![])
     }
 
@@ -405,7 +405,7 @@ impl MembershipBackend for TestMember {
         &self,
         id: MemberId,
         peer_urls: Vec<Url>,
-    ) -> Result<Vec<Member>, MemberError> {
+    ) -> Result<Vec<Member>, ServerError> {
         let member = Member {
             id,
             peer_urls: peer_urls.iter().map(Url::to_string).collect(),
@@ -420,7 +420,7 @@ impl MembershipBackend for TestMember {
         &self,
         id: MemberId,
         _: Option<&[u8]>,
-    ) -> Result<Vec<Member>, MemberError> {
+    ) -> Result<Vec<Member>, ServerError> {
         self.change_membership(ConfChangeType::AddNode, id, json::promotion(id))
     }
 }

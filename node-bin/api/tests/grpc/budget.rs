@@ -48,7 +48,7 @@ impl Server {
     ) -> Server {
         let mut budget = InFlightOptions::default();
         budget.bytes = 8 << 20;
-        budget.patience = wait_timeout;
+        budget.wait_timeout = wait_timeout;
         budget.stall = stall_timeout;
         Server::with_budget("simple", service_options(), server_options(), budget).await
     }
@@ -64,7 +64,9 @@ impl Server {
 
     /// Leaves 1 MiB for requests or responses.
     pub(super) fn reserve_most_of_budget(&self) -> Permit {
-        self.in_flight.local_account().charge(Kind::Whole, 4 << 20)
+        self.in_flight
+            .local_account()
+            .charge(Kind::Retained, 4 << 20)
     }
 
     /// Waits until raft holds some of these large puts, and the others wait for memory.
@@ -323,8 +325,8 @@ async fn a_stalled_watch_stream_is_reset_only_when_others_wait_for_memory() {
     until(|| server.in_flight("bytes", "answer") > 0).await;
     let other_account = server.in_flight.local_account();
     let waiting = (
-        server.exhaust_budget(Kind::Answer),
-        other_account.acquire(Kind::Answer, 1 << 20),
+        server.exhaust_budget(Kind::Response),
+        other_account.acquire(Kind::Response, 1 << 20),
     );
     let reset = timeout(TIMEOUT, std::future::poll_fn(|cx| requests.poll_reset(cx)));
     assert_eq!(reset.await.unwrap().unwrap(), Reason::INTERNAL_ERROR);
@@ -418,11 +420,11 @@ async fn a_stalled_socket_is_closed_when_others_wait_for_memory() {
         let mut socket = TcpStream::connect(server.address).await.unwrap();
         socket.write_all(request).await.unwrap();
         until(|| server.in_flight("bytes", "answer") >= LARGE_BYTES).await;
-        let permit = (server.in_flight.local_account()).charge(Kind::Answer, 1 << 20);
+        let permit = (server.in_flight.local_account()).charge(Kind::Response, 1 << 20);
         let waiting = server
             .in_flight
             .local_account()
-            .acquire(Kind::Answer, 1 << 20);
+            .acquire(Kind::Response, 1 << 20);
         drop((timeout(TIMEOUT, waiting).await.unwrap().unwrap(), permit));
         server.stop_when_drained().await;
     }

@@ -6,7 +6,7 @@ use kvstore::pb::etcdserverpb::{
     MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
     MemberUpdateRequest, ResponseHeader,
 };
-use node_member_core::error::MemberError;
+use node_member_core::error::ServerError;
 use tonic::Code;
 
 use super::{
@@ -136,7 +136,7 @@ async fn invalid_membership_changes_are_rejected() {
         .member
         .failures
         .lock()
-        .push_back(MemberError::NotEnoughStartedMembers);
+        .push_back(ServerError::NotEnoughStartedMembers);
     let unsafe_change = (
         Code::Unknown,
         "etcdserver: re-configuration failed due to not enough started members".to_string(),

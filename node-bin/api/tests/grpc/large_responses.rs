@@ -114,7 +114,7 @@ async fn a_sorted_range_waits_for_memory_while_an_unsorted_one_proceeds() {
         sort_order: SortOrder::Descend as i32,
         ..all_keys()
     };
-    let reserved = server.exhaust_budget(Kind::Whole);
+    let reserved = server.exhaust_budget(Kind::Retained);
     let client = server.client().await;
     let request = sorted_request.clone();
     let rpc = tokio::spawn(async move { client.call(request).await });

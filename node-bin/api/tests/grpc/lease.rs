@@ -6,7 +6,7 @@ use kvstore::pb::etcdserverpb::{
     LeaseLeasesRequest, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse, PutResponse,
 };
-use node_member_core::error::MemberError;
+use node_member_core::error::ServerError;
 use testkit::request;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -159,7 +159,7 @@ async fn a_keep_alive_stream_fails_with_unavailable_if_there_is_no_leader() {
         .member
         .failures
         .lock()
-        .push_back(MemberError::NoLeader);
+        .push_back(ServerError::NoLeader);
     let requests = stream::iter([LeaseKeepAliveRequest { id: 5 }]);
     let renewals = client.open_stream::<_, LeaseKeepAliveResponse>(KEEP_ALIVE, requests);
     let outcome = match renewals.await {

@@ -35,12 +35,12 @@ use kvstore::{
 };
 use node_admission::in_flight::{InFlight, InFlightOptions};
 use node_api::{
-    client_port::{Endpoint, Security, ServerOptions, serve_with_budget},
+    client_port::{Endpoint, Security, ServerOptions, serve},
     grpc::{
         methods::METHODS,
         metrics::GrpcMetrics,
         record::SlowThresholds,
-        services::{ServiceOptions, Services},
+        services::{Controls, ServiceOptions, Services},
     },
     http::gateway,
 };
@@ -137,6 +137,19 @@ impl Server {
         options: ServerOptions,
         budget: InFlightOptions,
     ) -> Server {
+        Server::with_controls(listener, member, services, options, budget, |_| {
+            Controls::default()
+        })
+    }
+
+    fn with_controls(
+        listener: PeerListener,
+        member: impl FnOnce(SharedRecorder) -> Arc<TestMember>,
+        services: ServiceOptions,
+        options: ServerOptions,
+        budget: InFlightOptions,
+        controls: impl FnOnce(&SharedRecorder) -> Controls,
+    ) -> Server {
         let metrics = Metrics::new().unwrap();
         let member = member(metrics.recorder());
         let grpc = GrpcMetrics::register(&metrics.recorder(), METHODS, MetricsDetail::Extensive);
@@ -145,14 +158,16 @@ impl Server {
         let stop = CancellationToken::new();
         let server = Arc::new(server);
         let in_flight = InFlight::new(budget, &metrics.recorder());
-        let services = Services::budgeted(
+        let services = Services::new(
             Arc::clone(&member),
             grpc,
             server,
             services,
             stop.clone(),
-            None,
-            in_flight.clone(),
+            Controls {
+                in_flight: in_flight.clone(),
+                ..controls(&metrics.recorder())
+            },
         );
         let endpoint = Endpoint {
             grpc: Some(services.clone()),
@@ -162,8 +177,7 @@ impl Server {
                 .route("/medium", get(|| async { vec![b'm'; MEDIUM_BYTES] }))
                 .route("/large", get(|| async { vec![0_u8; LARGE_BYTES] })),
         };
-        let serve_future =
-            serve_with_budget(in_flight.clone(), listener, endpoint, options, stop.clone());
+        let serve_future = serve(in_flight.clone(), listener, endpoint, options, stop.clone());
         let task = tokio::spawn(serve_future);
         Server {
             member,

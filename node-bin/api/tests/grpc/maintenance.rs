@@ -16,7 +16,7 @@ use kvstore::{
 };
 use node_api::grpc::health::{HealthCheckRequest, HealthCheckResponse};
 use node_config::version::ANNOUNCED;
-use node_member_core::{backend::ServerBackend, error::MemberError};
+use node_member_core::{backend::ServerBackend, error::ServerError};
 use testkit::{internal, request};
 use tonic::Code;
 
@@ -195,7 +195,7 @@ async fn leadership_moves_from_the_leader_to_a_voter() {
         .member
         .failures
         .lock()
-        .push_back(MemberError::TimeoutLeaderTransfer);
+        .push_back(ServerError::TimeoutLeaderTransfer);
     let timed_out = (
         Code::Unknown,
         "etcdserver: request timed out, leader transfer took too long".to_string(),

@@ -11,16 +11,16 @@ use kvstore::{
 };
 use node_member_core::{
     backend::ServerBackend,
-    error::MemberError::{self, *},
+    error::ServerError::{self, *},
     prefix_limits::PrefixLimits,
 };
 use testkit::request;
 use tonic::Code;
 
 use super::{
-    MAX_RECEIVE_BYTES, Server,
+    Controls, InFlightOptions, MAX_RECEIVE_BYTES, PeerListener, Server, TcpListener,
     backend::{CLUSTER, MEMBER, TERM, TestMember},
-    rejection, until,
+    rejection, server_options, service_options, until,
 };
 
 const PUT_LABELS: &str = "grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"";
@@ -28,7 +28,7 @@ const PUT_LABELS: &str = "grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",g
 #[tokio::test]
 async fn server_error_codes_and_messages_match_etcd() {
     let (server, client) = Server::with_client().await;
-    let errors: [(MemberError, Code); 9] = [
+    let errors: [(ServerError, Code); 9] = [
         (TooManyRequests, Code::Unknown),
         (Stopped, Code::Unavailable),
         (Timeout, Code::Unavailable),
@@ -223,12 +223,24 @@ async fn filling_a_header_preserves_an_existing_revision() {
 
 #[tokio::test]
 async fn a_fault_during_a_prefix_quota_check_keeps_its_code_and_message() {
-    let (server, client) = Server::with_client().await;
     let config = node_config::Config::from_flags(&["--quota-prefix=a=1"]).unwrap();
-    let limits = PrefixLimits::new(&config, &server.metrics.recorder()).unwrap();
-    server.services.prefix_limits.get_or_init(|| limits);
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let server = Server::with_controls(
+        PeerListener::Socket(listener.into()),
+        |recorder| TestMember::with_recorder(recorder, "simple"),
+        service_options(),
+        server_options(),
+        InFlightOptions::default(),
+        |recorder| Controls {
+            prefix_limits: PrefixLimits::new(&config, recorder),
+            ..Controls::default()
+        },
+    );
+    let server = Server { address, ..server };
+    let client = server.client().await;
     client.put("a1", "v").await.unwrap();
-    let fault = MemberError::from(raft_node::Fault::DiskStalled);
+    let fault = ServerError::from(raft_node::Fault::DiskStalled);
     server.member.failures.lock().push_back(fault.clone());
     let status = client.put("a2", "v").await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable);

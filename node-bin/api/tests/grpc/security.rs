@@ -49,7 +49,13 @@ async fn observed_client_info(
         security: Security::Tls(Tls::load(settings, &recorder).unwrap()),
     };
     let stop = CancellationToken::new();
-    let server_task = tokio::spawn(serve(listener, endpoint, server_options(), stop.clone()));
+    let server_task = tokio::spawn(serve(
+        Default::default(),
+        PeerListener::Socket(listener.into()),
+        endpoint,
+        server_options(),
+        stop.clone(),
+    ));
 
     let leaf = Leaf {
         common_name,

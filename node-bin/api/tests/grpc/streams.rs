@@ -49,7 +49,14 @@ impl Fixture {
         let stop = CancellationToken::new();
         let options = service_options();
         let server = Arc::new(server);
-        let services = Services::new(Arc::clone(&member), grpc(), server, options, stop.clone());
+        let services = Services::new(
+            Arc::clone(&member),
+            grpc(),
+            server,
+            options,
+            stop.clone(),
+            Default::default(),
+        );
         Fixture {
             grpc: grpc(),
             member,

@@ -5,15 +5,13 @@
 
 use crate::{
     cluster::{Cluster, Member},
-    details::Validity,
     finding::{Collector, Level},
     limits,
+    reading::Validity,
     text::time,
 };
 
 const METRIC: &str = "seconds until the certificate ends";
-/// The certificate lifetime to assume when only [`Member::certificate_left`] is known, since that field does not say
-/// when the validity period began.
 const YEAR: f64 = 365.0 * 86_400.0;
 
 /// Checks the validity period at the time `now`. Returns `None` if the certificate is valid and does not expire soon.
@@ -65,27 +63,13 @@ fn explain(flag: &str, member: &Member) -> (&'static str, String) {
 }
 
 pub(super) fn certificate_expiry(cluster: &Cluster, collector: &mut Collector) {
-    let context = collector.context;
     collector.for_each_member(cluster, |collector, member| {
-        let details = context.details(member);
-        let mut certificates = details.now.certificates.clone();
-        certificates.extend(details.presented_certificates.clone());
-        if let Some(remaining) = member
-            .certificate_left
-            .filter(|remaining| remaining.is_finite())
-        {
-            let begin = context.at + remaining.min(YEAR) - YEAR;
-            let end = context.at + remaining;
-            certificates
-                .entry("cert-file".into())
-                .or_insert(Validity { begin, end });
-        }
-        for (flag, validity) in &certificates {
-            let Some((level, state, [remaining, limit])) = check_validity(*validity, context.at)
+        for (flag, validity) in member.certificates() {
+            let Some((level, state, [remaining, limit])) = check_validity(*validity, cluster.at)
             else {
                 continue;
             };
-            let description = match &**flag {
+            let description = match flag.as_str() {
                 "trusted-ca-file" => "a client CA certificate",
                 "peer-trusted-ca-file" => "a peer CA certificate",
                 _ if flag.starts_with("peer-") => "a peer certificate",
@@ -100,12 +84,10 @@ pub(super) fn certificate_expiry(cluster: &Cluster, collector: &mut Collector) {
                 .add_evidence(METRIC, remaining, limit)
                 .add_step(step);
         }
-        // The check is complete only if this field is set, which means that the observer has collected all the
-        // certificates it can.
-        member.certificate_left.map(drop)
+        member.has_all_certificates.then_some(())
     });
-    for (option, validity) in &context.certificates {
-        if let Some((level, state, [remaining, limit])) = check_validity(*validity, context.at) {
+    for (option, validity) in &cluster.certificates {
+        if let Some((level, state, [remaining, limit])) = check_validity(*validity, cluster.at) {
             collector
                 .add_finding(level, format!("the certificate given by `--{option}` {state}"))
                 .explain("This command uses the certificate. Other clients that use the same file, or a certificate \

@@ -2,7 +2,6 @@
 
 use crate::{
     cluster::{Cluster, Member},
-    details::Context,
     finding::{
         Collector, Finding,
         Level::{Hint, Problem, Warning},
@@ -12,14 +11,14 @@ use crate::{
 };
 
 /// Whether the member defragments its database and clears its NOSPACE alarm automatically.
-pub(super) fn frees_space_automatically(context: &Context, member: &Member) -> bool {
-    context.details(member).now.auto_defrag == Some(true)
+pub(super) fn frees_space_automatically(member: &Member) -> bool {
+    member.value(|now| now.auto_defrag) == Some(true)
 }
 
 /// Adds the steps for replacing a member's data with a copy from the cluster. The old data is kept, because it may
 /// contain writes that exist nowhere else.
-pub(super) fn add_replacement_steps(finding: &mut Finding, context: &Context, member: &Member) {
-    if context.details(member).now.can_heal {
+pub(super) fn add_replacement_steps(finding: &mut Finding, member: &Member) {
+    if member.can_heal() {
         finding.add_step("Stop the member, move its data directory and `--wal-dir` aside, and start it again. It then \
          replaces itself automatically.");
         return;
@@ -32,7 +31,7 @@ pub(super) fn add_replacement_steps(finding: &mut Finding, context: &Context, me
 
 pub(super) fn self_healing(cluster: &Cluster, collector: &mut Collector) {
     for member in cluster.started() {
-        let now = &collector.context.details(member).now;
+        let Some(now) = &member.now else { continue };
         let uptime = member.value(|now| now.uptime());
         // With a members file, every new member is a learner first, which the `members-file` check reports.
         if let Some(step) = now
@@ -65,10 +64,9 @@ pub(super) fn self_healing(cluster: &Cluster, collector: &mut Collector) {
 pub(super) fn prefix_quota(cluster: &Cluster, collector: &mut Collector) {
     let mut reported = Vec::new();
     collector.for_each_member(cluster, |collector, member| {
-        member.value(|now| now.kind)?;
-        let details = collector.context.details(member);
-        for (name, prefix) in &details.now.prefixes {
-            let before = details.before.prefixes.get(name);
+        let now = member.now.as_ref().filter(|now| now.kind.is_some())?;
+        for (name, prefix) in &now.prefixes {
+            let before = member.before.as_ref().and_then(|before| before.prefixes.get(name));
             let has_rejected = before.is_some_and(|before| prefix.refusals > before.refusals);
             let limit = prefix.limit.unwrap_or(f64::INFINITY);
             let (level, state) = match prefix.bytes / limit {
@@ -77,10 +75,10 @@ pub(super) fn prefix_quota(cluster: &Cluster, collector: &mut Collector) {
                 _ => continue,
             };
             // Members usually have the same flags, so report each prefix only once.
-            if reported.contains(&(name, level)) {
+            if reported.contains(&(name.clone(), level)) {
                 continue;
             }
-            reported.push((name, level));
+            reported.push((name.clone(), level));
             let limit_text = prefix.limit.map(|limit| format!(" of {}", size(limit)));
             collector
                 .add_finding(level, format!("the prefix {name} {state}"))

@@ -2,8 +2,7 @@
 
 use super::links::{round_trip, round_trip_tail, slow_links};
 use crate::{
-    cluster::{Cluster, Member},
-    details::Details,
+    cluster::{Cluster, Member, Window},
     finding::{
         Collector,
         Level::{self, Problem, Warning},
@@ -99,7 +98,7 @@ pub(super) fn slow_wal_disk(cluster: &Cluster, collector: &mut Collector) {
 pub(super) fn slow_backend_disk(cluster: &Cluster, collector: &mut Collector) {
     collector.for_each_member(cluster, |collector, member| {
         let (explanation, metric, value, limit) = match member.value(|now| now.kind)? {
-            Kind::Ours => {
+            Kind::NodeBin => {
                 let blocked_fraction = member.window()?.rate(|reading| reading.store_wait)?;
                 let explanation = format!(
                     "Writes are blocked on database commits {} of the time.",
@@ -112,7 +111,7 @@ pub(super) fn slow_backend_disk(cluster: &Cluster, collector: &mut Collector) {
                     limits::STORE_WAIT_SHARE,
                 )
             }
-            Kind::Go => {
+            Kind::Etcd => {
                 let Some(Tail { slow_count: slow, count, latency: above }) = member.tail(|reading| Some(&reading.commit)) else {
                     let past_tail = member.value(|now| now.commit.tail());
                     collector.add_historical_hint(
@@ -309,7 +308,7 @@ pub(super) fn overload(cluster: &Cluster, collector: &mut Collector) {
     collector.for_each_member(cluster, |collector, member| {
         let window = member.window()?;
         window.before.kind.and(window.now.kind)?;
-        let Details { before, now, .. } = collector.context.details(member);
+        let Window { before, now } = window;
         let rejected = now.rejected - before.rejected;
         // A wait is recorded only after it completes, so only the gauge reveals a stalled queue.
         let mean_queue = (now.waited - before.waited) / window.seconds();

@@ -45,7 +45,7 @@ pub(super) fn cut_off(cluster: &Cluster, collector: &mut Collector) {
                 .add_step(
                     "Check the network, firewall rules and certificates for the peer URLs.",
                 );
-        } else if collector.context.leader_receives_from(cluster, member) == Some(false) && member.window().is_some() && !member.lists_no_peers(cluster) {
+        } else if cluster.leader_receives_from(member) == Some(false) && member.window().is_some() && !member.lists_no_peers(cluster) {
             collector
                 .add_member_finding(Problem, member, "is not getting through to the leader")
                 .explain("It is running, but the leader received no Raft messages from it during the sample, so it \
@@ -125,7 +125,6 @@ fn cannot_dial(dialer: &Member, member: &Member) -> bool {
 }
 
 pub(super) fn one_way_links(cluster: &Cluster, collector: &mut Collector) {
-    let context = collector.context;
     // Between two etcd followers, a dead link is reported as active for minutes, so count link heartbeats instead. Skip
     // short samples, which contain too few heartbeats to be conclusive.
     let misses_heartbeats = |member: &Member| {
@@ -135,7 +134,7 @@ pub(super) fn one_way_links(cluster: &Cluster, collector: &mut Collector) {
         is_long
             && !member.is_node_bin()
             && !member.is_leader()
-            && context.receives_all_heartbeats(cluster, member) == Some(false)
+            && cluster.receives_all_heartbeats(member) == Some(false)
     };
     collector.for_each_member(cluster, |collector, member| {
         let window = member.window()?;

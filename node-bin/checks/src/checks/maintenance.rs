@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    cluster::Cluster,
-    details::Details,
+    cluster::{Cluster, Window},
     finding::{Collector, Level::Warning},
     limits,
     reading::Kind,
@@ -52,11 +51,11 @@ pub(super) fn slow_watchers(cluster: &Cluster, collector: &mut Collector) {
     collector.for_each_member(cluster, |collector, member| {
         let window = member.window()?;
         let slow_count = window.now.slow_watchers?.min(window.before.slow_watchers?);
-        let Details { before, now, .. } = collector.context.details(member);
+        let Window { before, now } = window;
         // The gauge also counts new watchers that are still catching up from an old revision.
         let is_stuck = match window.now.kind? {
-            Kind::Ours => now.watch_requests == before.watch_requests,
-            Kind::Go => {
+            Kind::NodeBin => now.watch_requests == before.watch_requests,
+            Kind::Etcd => {
                 before.pending_events >= Some(ETCD_WATCH_BUFFER)
                     && now.pending_events >= before.pending_events
             }
@@ -123,9 +122,8 @@ pub(super) fn versions(cluster: &Cluster, collector: &mut Collector) {
 
 /// Checks the members that run with `--backup-url`. Returns whether there are any.
 fn continuous_backup(cluster: &Cluster, collector: &mut Collector) -> bool {
-    let context = collector.context;
     let backup_members = cluster.members.iter().filter_map(|member| {
-        let covered_until = context.details(member).now.backup_covered?;
+        let covered_until = member.value(|now| now.backup_covered)?;
         Some((member, member.now.as_ref()?, covered_until))
     });
     let backup_members: Vec<_> = backup_members.collect();

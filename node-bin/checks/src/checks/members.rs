@@ -12,20 +12,20 @@ use crate::{
 };
 
 /// Whether any member is known to run with `--self-heal`. If so, a member that is down probably has the flag too.
-fn any_self_heals(cluster: &Cluster, collector: &Collector) -> bool {
+fn any_self_heals(cluster: &Cluster) -> bool {
     let mut members = cluster.members.iter();
-    members.any(|member| collector.context.details(member).now.can_heal)
+    members.any(Member::can_heal)
 }
 
 pub(super) fn reachability(cluster: &Cluster, collector: &mut Collector) {
     let mut members = cluster.members.iter();
     let has_any_metrics = members.any(|member| member.value(|now| now.kind).is_some());
-    let any_self_heals = any_self_heals(cluster, collector);
+    let any_self_heals = any_self_heals(cluster);
     for member in cluster.started() {
         if let Some(reason) = member
-            .unread
+            .scrape_error
             .as_ref()
-            .filter(|_| member.now.is_none() && member.answers())
+            .filter(|_| member.now.is_none() && member.responds())
         {
             collector.mark_missing_data(member);
             if !has_any_metrics {
@@ -43,7 +43,7 @@ pub(super) fn reachability(cluster: &Cluster, collector: &mut Collector) {
                 member.name
             ));
         }
-        let Some(reason) = &member.silent else {
+        let Some(reason) = &member.unreachable else {
             continue;
         };
         if let Some(remaining) = cluster.snapshot_bytes_remaining(member) {
@@ -110,14 +110,13 @@ pub(super) fn split_brain(cluster: &Cluster, collector: &mut Collector) {
         }
         Some(())
     });
-    for endpoint in &cluster.strangers {
-        let revision = collector.context.stranger_revisions.get(endpoint).copied();
+    for (endpoint, revision) in &cluster.foreign_endpoints {
         let finding = collector
             .add_finding(
                 Problem,
                 format!("{endpoint} is not a member of this cluster"),
             )
-            .explain(explanation(endpoint, revision));
+            .explain(explanation(endpoint, *revision));
         finding.add_step("If that server is unrelated, remove it from the endpoints.");
         add_split_steps(finding);
     }
@@ -141,10 +140,10 @@ fn add_split_steps(finding: &mut Finding) {
 pub(super) fn unhealthy(cluster: &Cluster, collector: &mut Collector) {
     collector.for_each_member(cluster, |collector, member| {
         let now = member.now.as_ref()?;
-        if now.kind? == Kind::Go {
+        if now.kind? == Kind::Etcd {
             collector.mark_incomplete(format!("{} runs upstream etcd", member.name));
         }
-        let (summary, step) = match now.trouble.as_deref() {
+        let (summary, step) = match now.fault.as_deref() {
             None => return Some(()),
             Some("disk_full") => (
                 "has a full disk",
@@ -191,8 +190,8 @@ pub(super) fn unhealthy(cluster: &Cluster, collector: &mut Collector) {
         };
         let effect = match now.is_behind {
             true => "It has fallen behind the other members, so client requests are delayed or rejected.",
-            false if now.trouble.as_deref() == Some("damaged") => "Reads and snapshots that touch the corrupt data fail.",
-            false if now.trouble.as_deref() == Some("diverged") => "Reads from it may return wrong data.",
+            false if now.fault.as_deref() == Some("damaged") => "Reads and snapshots that touch the corrupt data fail.",
+            false if now.fault.as_deref() == Some("diverged") => "Reads from it may return wrong data.",
             false => "It still has all data and serves reads.",
         };
         collector
@@ -205,7 +204,7 @@ pub(super) fn unhealthy(cluster: &Cluster, collector: &mut Collector) {
 }
 
 pub(super) fn unstarted(cluster: &Cluster, collector: &mut Collector) {
-    let any_self_heals = any_self_heals(cluster, collector);
+    let any_self_heals = any_self_heals(cluster);
     let has_leader = cluster.has_leader();
     for member in cluster.members.iter().filter(|member| member.is_unstarted) {
         let effect = match member.is_learner {
@@ -232,7 +231,12 @@ pub(super) fn unstarted(cluster: &Cluster, collector: &mut Collector) {
 pub(super) fn learner(cluster: &Cluster, collector: &mut Collector) {
     collector.for_each_member(cluster, |collector, member| {
         // A self-healing learner verifies its data first and then promotes itself.
-        if !member.is_learner || collector.context.details(member).now.heal_step.is_some() {
+        if !member.is_learner
+            || member
+                .now
+                .as_ref()
+                .is_some_and(|now| now.heal_step.is_some())
+        {
             return Some(());
         }
         // Without the learner's metrics, we cannot rule out that it is self-healing.
@@ -249,13 +253,13 @@ pub(super) fn learner(cluster: &Cluster, collector: &mut Collector) {
             let all_working = cluster
                 .members
                 .iter()
-                .all(|peer| collector.context.is_participating(cluster, peer));
+                .all(|peer| cluster.is_participating(peer));
             let is_lagging = cluster.max_applied_index(|peer| peer.before.as_ref())
                 > member.value(|now| now.applied);
             if !all_working
                 || is_lagging
                 || !cluster.has_leader()
-                || member.now.as_ref()?.trouble.is_some()
+                || member.now.as_ref()?.fault.is_some()
             {
                 // Do not recommend promotion while the cluster is degraded. Promotion can increase the quorum size,
                 // which could stop all writes. Other checks report the underlying problem.

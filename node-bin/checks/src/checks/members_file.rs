@@ -1,7 +1,7 @@
 //! Explains why a cluster's membership does not match its `--members-file`.
 
 use crate::{
-    cluster::Cluster,
+    cluster::{Cluster, Member},
     finding::{
         Collector,
         Level::{Hint, Warning},
@@ -9,10 +9,13 @@ use crate::{
 };
 
 pub(super) fn mismatch(cluster: &Cluster, collector: &mut Collector) {
-    let context = collector.context;
     let mut reported = Vec::new();
     for member in cluster.started() {
-        let Some(blocker @ [reason, name]) = &context.details(member).now.list_blocker else {
+        let Some(blocker @ [reason, name]) = member
+            .now
+            .as_ref()
+            .and_then(|now| now.list_blocker.as_ref())
+        else {
             continue;
         };
         // Several members can report the same blocker, but each has its own file.
@@ -35,7 +38,7 @@ pub(super) fn mismatch(cluster: &Cluster, collector: &mut Collector) {
             .explain(cause)
             .add_step(step);
     }
-    let differs = |member| context.details(member).now.list_differs == Some(true);
+    let differs = |member: &Member| member.value(|now| now.list_differs) == Some(true);
     if reported.is_empty() && cluster.started().any(differs) {
         collector
             .add_finding(Hint, "the membership is changing to match the members file")

@@ -39,8 +39,7 @@ fn add_recovery_steps(finding: &mut Finding, cluster: &Cluster) {
 pub(super) fn quorum(cluster: &Cluster, collector: &mut Collector) {
     let voters = cluster.voters().count();
     let majority = cluster.majority();
-    let context = collector.context;
-    let is_working = |voter: &&Member| context.is_participating(cluster, voter);
+    let is_working = |voter: &&Member| cluster.is_participating(voter);
     let working_voters = cluster.voters().filter(is_working).count();
     for voter in cluster
         .voters()
@@ -59,10 +58,10 @@ pub(super) fn quorum(cluster: &Cluster, collector: &mut Collector) {
     } else if working_voters < majority {
         let (running, missing): (Vec<&Member>, _) = cluster
             .voters()
-            .partition(|voter| voter.answers() && !voter.lists_no_peers(cluster));
+            .partition(|voter| voter.responds() && !voter.lists_no_peers(cluster));
         let unresponsive = missing
             .iter()
-            .filter(|voter| !voter.is_unstarted && !voter.answers());
+            .filter(|voter| !voter.is_unstarted && !voter.responds());
         let quorum_may_be_elsewhere = unresponsive.count() >= majority;
         let missing = list(missing.iter().map(|member| &member.name));
         let summary = match quorum_may_be_elsewhere {

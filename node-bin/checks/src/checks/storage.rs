@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use super::features::{add_replacement_steps, frees_space_automatically};
 use crate::{
     cluster::{Cluster, Hash, Member},
-    details::Context,
     finding::{
         Collector, Finding,
         Level::{self, Hint, Problem, Warning},
@@ -43,25 +42,24 @@ fn report_alarms(
 }
 
 /// Adds the steps for shrinking the database. Returns whether all members defragment automatically.
-fn add_shrink_steps(finding: &mut Finding, cluster: &Cluster, context: &Context) -> bool {
+fn add_shrink_steps(finding: &mut Finding, cluster: &Cluster) -> bool {
     finding.add_step(
         "Run `etcdctl du` to see what fills the database, and delete keys that are no longer needed. Then compact the \
          history up to the revision shown by `etcdctl endpoint status -w json`: `etcdctl compact --physical REVISION`.",
     );
     let needs_manual_defrag = cluster
         .started()
-        .filter(|member| !frees_space_automatically(context, member));
+        .filter(|member| !frees_space_automatically(member));
     let needs_manual_defrag = list(needs_manual_defrag.map(|member| &member.name));
     finding.add_step(match &*needs_manual_defrag {
         "" => "The members then defragment automatically, which can take 5 minutes. Running `etcdctl defrag` is faster.".into(),
-        _ if cluster.started().all(|member| !frees_space_automatically(context, member)) => DEFRAG_STEP.into(),
+        _ if cluster.started().all(|member| !frees_space_automatically(member)) => DEFRAG_STEP.into(),
         _ => format!("{DEFRAG_STEP} This is needed for {needs_manual_defrag}; the other members defragment automatically within minutes."),
     });
     needs_manual_defrag.is_empty()
 }
 
 pub(super) fn space_alarm(cluster: &Cluster, collector: &mut Collector) {
-    let context = collector.context;
     report_alarms(
         cluster,
         collector,
@@ -69,7 +67,7 @@ pub(super) fn space_alarm(cluster: &Cluster, collector: &mut Collector) {
         "has reached its quota",
         |finding| {
             finding.explain("The NOSPACE alarm is active, so the cluster rejects puts.");
-            match add_shrink_steps(finding, cluster, context) {
+            match add_shrink_steps(finding, cluster) {
             true => finding.add_step("The members then clear the alarm automatically. An alarm that was raised manually \
                 stays active until you run `etcdctl alarm disarm`."),
             false => finding.add_step(DISARM_STEP),
@@ -132,7 +130,6 @@ fn compare_revisions(cluster: &Cluster, collector: &mut Collector) {
 }
 
 fn compare_hashes(cluster: &Cluster, collector: &mut Collector) {
-    let context = collector.context;
     let mut hashes: Vec<(&Member, Hash)> = Vec::new();
     for member in &cluster.members {
         match &member.hash {
@@ -191,7 +188,7 @@ fn compare_hashes(cluster: &Cluster, collector: &mut Collector) {
             ))
             .add_step("Save a snapshot from it first. If it was restored from a snapshot and the others were not, it has \
              the only copy of those keys: restore every member instead of taking the next steps.");
-        add_replacement_steps(finding, context, member);
+        add_replacement_steps(finding, member);
     }
 }
 
@@ -202,7 +199,6 @@ pub(super) fn quota(cluster: &Cluster, collector: &mut Collector) {
         let quota = reading.quota?;
         let fraction = used / quota;
         if quota > 0.0 && fraction > limits::QUOTA {
-            let context = collector.context;
             let finding = collector
                 .add_member_finding(
                     Level::problem_if(fraction > limits::QUOTA_PROBLEM),
@@ -215,7 +211,7 @@ pub(super) fn quota(cluster: &Cluster, collector: &mut Collector) {
                     size(quota)
                 ))
                 .add_evidence(DB_SIZE_METRIC, used, quota * limits::QUOTA);
-            add_shrink_steps(finding, cluster, context);
+            add_shrink_steps(finding, cluster);
             finding.add_step("If the data is needed, raise `--quota-backend-bytes`.");
         }
         Some(())
@@ -229,11 +225,11 @@ pub(super) fn fragmentation(cluster: &Cluster, collector: &mut Collector) {
         let free = reading.size? - reading.size_in_use?;
         if free > limits::FREE_BYTES && free / total > limits::FREE_SHARE {
             let (level, step) = match reading.kind {
-                _ if frees_space_automatically(collector.context, member) => {
+                _ if frees_space_automatically(member) => {
                     (Hint, "No action is needed. The member defragments automatically if the space stays free for 40 \
                      minutes.".into())
                 }
-                Some(Kind::Ours) => (Warning, format!("{DEFRAG_STEP} This member keeps serving requests during \
+                Some(Kind::NodeBin) => (Warning, format!("{DEFRAG_STEP} This member keeps serving requests during \
                  defragmentation.")),
                 _ => (Warning, format!("{DEFRAG_STEP} An etcd member blocks all requests during defragmentation.")),
             };

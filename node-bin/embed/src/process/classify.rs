@@ -27,7 +27,10 @@ pub(super) fn startup_failure(error: &StartError) -> Option<Corruption> {
         LogLost { wal_dir, .. } if history::had_wal_in(wal_dir) => Some(Corruption::Missing),
         DatabaseMissing(_) | LogLost { .. } | Inconsistent(_) => Some(Corruption::Mismatch),
         Listen(_) | Files(_) | Conversion(_) | Version(_) | Tls(_) | Transport(_) | Threads(_)
-        | Tokens(_) | Discovery(..) | Collector(_) | Url(_) => None,
+        | Tokens(_) | Discovery(..) | Collector(_) | Url(_) | Unconfirmed(_) | QuorumExists
+        | Lifecycle(_) => None,
+        #[cfg(feature = "backup")]
+        Backup(_) => None,
     }
 }
 

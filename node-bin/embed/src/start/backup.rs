@@ -36,10 +36,6 @@ pub(super) fn sender(
     recorder: &SharedRecorder,
 ) -> Sender {
     let Recovered { config, ids, .. } = &storage.recovered;
-    // Version 0.1.2 recorded its last base in these files. After a rollback, it must not find an outdated record.
-    for name in ["backup.base", "backup.base.unconfirmed", "backup.starts"] {
-        let _ = fs::remove_file(config.member_dir().join(name));
-    }
     let options = SenderOptions {
         info: Info::new(
             ids.cluster_id,

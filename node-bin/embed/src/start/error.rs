@@ -14,6 +14,7 @@ use transport_http::tls::TlsError;
 
 /// An error that prevents a member from starting.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum StartError {
     /// A socket cannot be bound.
     #[error(transparent)]
@@ -80,16 +81,21 @@ pub enum StartError {
     /// Another member has an invalid URL.
     #[error(transparent)]
     Url(#[from] transport_http::UrlError),
-}
-
-impl StartError {
-    /// Converts a boot error. Earlier releases reported a rescued snapshot as [`StartError::Log`].
-    pub(super) fn from_boot_error(error: BootError) -> StartError {
-        match error {
-            BootError::Log(error @ raft_node::DurableLogError::Rescued(_)) => error.into(),
-            error => error.into(),
-        }
-    }
+    /// The settings of `--backup-url` cannot be used.
+    #[cfg(feature = "backup")]
+    #[error("cannot start the backup: {0}")]
+    Backup(#[source] node_backup::BackupError),
+    /// The files are intact, but the listed members must be asked before Raft starts on them.
+    #[error(
+        "the members in --members-file have not confirmed that this data directory belongs to their cluster"
+    )]
+    Unconfirmed(DataState),
+    /// `--force-new-cluster` is set, but the member must start without it.
+    #[error("--force-new-cluster is set, but the cluster has a quorum")]
+    QuorumExists,
+    /// The membership mode rejects the data, or cannot read its own files.
+    #[error(transparent)]
+    Lifecycle(HealError),
 }
 
 /// An error from starting or stopping an embedded member.
@@ -107,56 +113,4 @@ pub enum EmbedError {
     /// The member failed. Its WAL may be missing the most recent entries.
     #[error("the member failed: {0}")]
     Failed(String),
-}
-
-/// An internal startup error. It wraps the public [`StartError`], which is exhaustive and cannot gain variants, and
-/// adds further causes.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum LaunchError {
-    /// A cause covered by [`StartError`].
-    #[error(transparent)]
-    Start(StartError),
-    /// The settings of `--backup-url` cannot be used.
-    #[cfg(feature = "backup")]
-    #[error("{BACKUP_START_FAILED}: {0}")]
-    Backup(#[source] node_backup::BackupError),
-    /// The files are intact, but the listed members must be asked before Raft starts on them.
-    #[error(
-        "the members in --members-file have not confirmed that this data directory belongs to their cluster"
-    )]
-    Unconfirmed(DataState),
-    /// `--force-new-cluster` is set, but the member must start without it.
-    #[error("--force-new-cluster is set, but the cluster has a quorum")]
-    QuorumExists,
-    /// The membership mode rejects the data, or cannot read its own files.
-    #[error(transparent)]
-    Lifecycle(HealError),
-}
-
-#[cfg(feature = "backup")]
-const BACKUP_START_FAILED: &str = "cannot start the backup";
-
-impl<E: Into<StartError>> From<E> for LaunchError {
-    fn from(error: E) -> Self {
-        LaunchError::Start(error.into())
-    }
-}
-
-impl LaunchError {
-    /// Converts to the error type of the public API.
-    pub(crate) fn into_public(self) -> StartError {
-        let (operation, source) = match self {
-            LaunchError::Start(error) => return error,
-            #[cfg(feature = "backup")]
-            LaunchError::Backup(error) => (BACKUP_START_FAILED.into(), io::Error::other(error)),
-            other => (
-                "checking the data directory".into(),
-                io::Error::other(other),
-            ),
-        };
-        StartError::Store(kvstore::OpenError::Io {
-            doing: operation,
-            source,
-        })
-    }
 }

@@ -8,9 +8,9 @@ use node_auth::Tokens;
 use node_config::Config;
 use node_telemetry::{metrics::SharedRecorder, traces::Exporter};
 
+use super::StartError;
 #[cfg(feature = "backup")]
 use super::backup;
-use super::{LaunchError, StartError};
 
 /// The parts of a member that its flags can add or replace.
 pub(super) struct Extensions {
@@ -24,7 +24,7 @@ impl Extensions {
     pub(super) fn load(
         config: &Config,
         recorder: &SharedRecorder,
-    ) -> Result<Extensions, LaunchError> {
+    ) -> Result<Extensions, StartError> {
         let tokens = Arc::new(Tokens::new(&config.auth_token, config.auth_token_ttl)?);
         let tracing = config.tracing.as_ref();
         let span_exporter = tracing.map(|tracing| Exporter::new(tracing, recorder));
@@ -32,7 +32,7 @@ impl Extensions {
             tokens,
             span_exporter: span_exporter.transpose().map_err(StartError::Collector)?,
             #[cfg(feature = "backup")]
-            backup: backup::destination(config).map_err(LaunchError::Backup)?,
+            backup: backup::destination(config).map_err(StartError::Backup)?,
         })
     }
 }

@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use node_config::Config;
 use node_lifecycle::MembershipMode;
 use node_member_core::{bootstrap::plan::BootPlan, readiness::ReadinessGate};
 
 /// The decisions that the caller has made for one start of a member.
-pub(crate) struct LaunchOptions {
+pub(crate) struct StartOptions {
     pub mode: MembershipMode,
     /// What to do if there is no WAL.
     pub plan: BootPlan,
@@ -38,17 +37,13 @@ pub(crate) enum PortZero {
     Replace,
 }
 
-impl LaunchOptions {
+impl StartOptions {
     /// Returns the options for a start that only follows the configuration.
-    pub(crate) fn unsupervised(config: &Config) -> LaunchOptions {
-        let auto_promote = config
-            .healing
-            .as_ref()
-            .is_some_and(|healing| healing.promotes);
-        LaunchOptions {
+    pub(crate) fn unsupervised() -> StartOptions {
+        StartOptions {
             mode: MembershipMode::Static,
-            plan: BootPlan::from_config(config),
-            gate: ReadinessGate::open(auto_promote).into(),
+            plan: BootPlan::FromFlags,
+            gate: Arc::default(),
             early_probes: EarlyProbes::Wait,
             port_zero: PortZero::Keep,
             awaits_majority: false,

@@ -106,7 +106,7 @@ impl Raft {
         #[cfg(feature = "backup")]
         let state_machine =
             state_machine.with_observer(backup_sender.as_ref().map(backup::observer));
-        let node = Arc::new(ports.raft_thread.start_gated_node(
+        let node = Arc::new(ports.raft_thread.start_node(
             settings::node_config(config, *ids, recorder.clone()),
             log.catch_up_by_size(!config.has_snapshot_catchup_entries),
             state_machine,

@@ -31,7 +31,6 @@ pub struct Running {
     /// The core of the member, excluding its listening sockets.
     pub member: Arc<RunningMember>,
     /// What the member must wait for before it is ready.
-    #[doc(hidden)]
     pub gate: Arc<ReadinessGate>,
     pub(super) clients: Arc<ClientUrls>,
     pub(super) stop_peers: CancellationToken,
@@ -132,7 +131,6 @@ impl Running {
     }
 
     /// Serves the client API on connections accepted by the caller. The simulator uses this for self-healing members.
-    #[doc(hidden)]
     pub fn serve_connections(&self, accepted: mpsc::Receiver<Accepted>) {
         self.clients.serve_connections(accepted);
     }

@@ -5,9 +5,7 @@ use std::sync::Arc;
 use node_api::client_urls::ClientUrls;
 use node_console::Console;
 use node_host::listen::ClientListener;
-use node_member_core::{
-    prefix_limits::PrefixLimits, prefix_metrics::PrefixMetrics, state_machine::Followup,
-};
+use node_member_core::state_machine::Followup;
 use node_telemetry::{log::starting, metrics::Metrics};
 use node_upkeep::{
     files, space,
@@ -19,7 +17,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_http::tls::Tls;
 
 use super::{
-    LaunchOptions, PortZero, certificates,
+    PortZero, StartOptions, certificates,
     extensions::Extensions,
     ports::Ports,
     raft::Raft,
@@ -32,7 +30,7 @@ pub(super) fn start(
     metrics: Metrics,
     ports: Ports,
     extensions: Extensions,
-    options: LaunchOptions,
+    options: StartOptions,
 ) -> Running {
     let member = raft.member;
     let startup_state = raft.recovered.startup_state;
@@ -51,8 +49,8 @@ pub(super) fn start(
         &metrics.recorder(),
         stop.clone(),
         span_exporter.as_ref(),
+        options.gate.clone(),
     );
-    services.gate.get_or_init(|| options.gate.clone());
     let clients = ClientUrls {
         console: console.as_ref().map(Console::router),
         services,
@@ -63,7 +61,7 @@ pub(super) fn start(
         tasks: TaskTracker::new(),
         stop,
         // Listening for members of an older cluster delays the start, so do it only if they could connect.
-        founded_alone: startup_state.bootstrapped_alone
+        bootstrapped_alone: startup_state.bootstrapped_alone
             && !startup_state.has_unapplied_requests
             && ports.is_known_to_peers,
         ready: watch::Sender::new(false),
@@ -132,13 +130,11 @@ impl Running {
         let services = &self.clients.services;
         let recorder = self.clients.metrics.recorder();
         tasks::spawn(member, &self.tasks, &self.clients.stop);
-        if let Some(limits) = PrefixLimits::new(&member.config, &recorder) {
-            let limits = services.prefix_limits.get_or_init(|| limits);
+        if let Some(limits) = &services.prefix_limits {
             self.spawn_until_stopped(limits.clone().measure(member.clone()));
         }
         self.spawn_until_stopped(space::run(member.clone(), recorder.clone()));
-        if let Some(metrics) = PrefixMetrics::new(&member.config, &recorder) {
-            let metrics = services.prefix_metrics.get_or_init(|| metrics);
+        if let Some(metrics) = &services.prefix_metrics {
             self.spawn_until_stopped(metrics.clone().measure(member.clone()));
         }
         self.spawn_until_stopped(services.clone().rotate_load());

@@ -8,13 +8,16 @@ use node_api::grpc::{
     methods::METHODS,
     metrics::GrpcMetrics,
     record::SlowThresholds,
-    services::{ServiceOptions, Services},
+    services::{Controls, ServiceOptions, Services},
 };
 use node_config::Config;
 use node_go::url;
 use node_host::memory;
 use node_member_core::{
     peers::{inbound::Inbound, snapshot_space::SnapshotSpace},
+    prefix_limits::PrefixLimits,
+    prefix_metrics::PrefixMetrics,
+    readiness::ReadinessGate,
     request::limits,
     server::RunningMember,
 };
@@ -134,6 +137,7 @@ pub(super) fn services(
     recorder: &SharedRecorder,
     stop: CancellationToken,
     exporter: Option<&Exporter>,
+    gate: Arc<ReadinessGate>,
 ) -> Arc<Services<RunningMember>> {
     let config = &member.config;
     let options = ServiceOptions {
@@ -159,18 +163,23 @@ pub(super) fn services(
         let bytes = usize::try_from(limit / REVISION_EVENTS_DIVISOR).unwrap_or(usize::MAX);
         member.watch_hub.limit_revisions(bytes);
     }
-    in_flight.patience = config.request_timeout();
+    in_flight.wait_timeout = config.request_timeout();
     tracing::info!(
         max_in_flight_bytes = in_flight.bytes,
         "limiting the memory for in-flight requests and responses"
     );
-    Services::budgeted(
+    Services::new(
         member.clone(),
         GrpcMetrics::register(recorder, METHODS, config.metrics),
         member.metrics.clone(),
         options,
         stop,
-        tracer.map(|(config, exporter)| Tracer::new(config, exporter)),
-        InFlight::new(in_flight, recorder),
+        Controls {
+            in_flight: InFlight::new(in_flight, recorder),
+            gate,
+            prefix_limits: PrefixLimits::new(config, recorder),
+            prefix_metrics: PrefixMetrics::new(config, recorder),
+            tracer: tracer.map(|(config, exporter)| Tracer::new(config, exporter)),
+        },
     )
 }

@@ -5,7 +5,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use futures_util::FutureExt;
 use go_fmt::quoted_list;
 use node_go::url;
-use node_member_core::{backend::ServerBackend, error::MemberError};
+use node_member_core::{backend::ServerBackend, error::ServerError};
 use node_upkeep::tasks::ShutdownReason;
 use tokio::time::{Instant, timeout, timeout_at};
 use transport_core::MemberId;
@@ -78,7 +78,7 @@ impl Running {
         }
         let deadline = Instant::now() + LEADERSHIP_TRANSFER_TIMEOUT;
         let result = timeout_at(deadline, self.transfer_to_successor()).await;
-        match result.unwrap_or(Err(MemberError::TimeoutLeaderTransfer)) {
+        match result.unwrap_or(Err(ServerError::TimeoutLeaderTransfer)) {
             Ok(None) => {
                 tracing::warn!(local_member_id = %member.id(), "no connected voter to transfer leadership to")
             }
@@ -87,7 +87,7 @@ impl Running {
                 // two-member cluster, that commit needs this member's acknowledgement, so wait for it with a
                 // linearizable read.
                 if !matches!(
-                    timeout_at(deadline, member.try_wait_linearizable()).await,
+                    timeout_at(deadline, member.wait_linearizable()).await,
                     Ok(Ok(()))
                 ) {
                     tracing::warn!(local_member_id = %member.id(), new_leader_member_id = %transferee, "the new leader has not committed an entry yet");
@@ -99,7 +99,7 @@ impl Running {
 
     /// Tries to transfer leadership to each voter in turn, best candidate first. Returns the new leader, or `None` if
     /// no voter is connected.
-    async fn transfer_to_successor(&self) -> Result<Option<MemberId>, MemberError> {
+    async fn transfer_to_successor(&self) -> Result<Option<MemberId>, ServerError> {
         let member = &self.member;
         let mut failed_transferees = Vec::new();
         while let Some(transferee) = member.node.successor(&failed_transferees).await {
@@ -125,7 +125,7 @@ impl Running {
         }
         match failed_transferees.is_empty() {
             true => Ok(None),
-            false => Err(MemberError::TimeoutLeaderTransfer),
+            false => Err(ServerError::TimeoutLeaderTransfer),
         }
     }
 }

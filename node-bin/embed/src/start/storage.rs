@@ -28,10 +28,7 @@ use tokio::sync::watch;
 use transport_core::{MemberId, handshake::Version};
 use transport_http::client::Client;
 
-use super::{
-    LaunchError, LaunchOptions, StartError, running::StartupState, settings, store, takeover,
-    version,
-};
+use super::{StartError, StartOptions, running::StartupState, settings, store, takeover, version};
 
 /// A member's WAL and store, ready for Raft.
 pub(super) struct Storage {
@@ -67,9 +64,9 @@ impl Storage {
         config: Arc<Config>,
         recorder: &SharedRecorder,
         security: &PeerSecurity,
-        options: &LaunchOptions,
+        options: &StartOptions,
         check: &PeerCheck,
-    ) -> Result<Storage, LaunchError> {
+    ) -> Result<Storage, StartError> {
         let client = Client::with_connector(security.connector(), config.peer_dial_timeout());
         let peers = PeerClient::new(client.clone(), None);
         let Boot {
@@ -151,7 +148,7 @@ impl Storage {
 async fn open_log(
     config: &Arc<Config>,
     recorder: &SharedRecorder,
-    options: &LaunchOptions,
+    options: &StartOptions,
     peers: &PeerClient,
     check: &PeerCheck,
 ) -> Result<Boot, StartError> {
@@ -176,8 +173,8 @@ async fn open_log(
     // The other modes bootstrap only after all initial members have reported that they are empty.
     let is_static = matches!(options.mode, MembershipMode::Static);
     let check = (options.awaits_majority && is_static).then_some(check);
-    let boot = boot::boot_with(config, plan, &log_options, peers, check).await;
-    boot.map_err(StartError::from_boot_error)
+    let boot = boot::boot(config, plan, &log_options, peers, check).await;
+    Ok(boot?)
 }
 
 /// Whether the log is as a restore has written it. No leader has term 1.
@@ -202,9 +199,9 @@ async fn check_files(
     config: &Arc<Config>,
     log: DurableLog,
     restarted: bool,
-    options: &LaunchOptions,
+    options: &StartOptions,
     check: &PeerCheck,
-) -> Result<CheckedFiles, LaunchError> {
+) -> Result<CheckedFiles, StartError> {
     let id = log.metadata().node_id;
     let check_marker = || {
         lost_data::check(config, id)
@@ -239,8 +236,8 @@ async fn check_files(
     let unconfirmed = options
         .mode
         .check_stored(config, &options.plan, stored_member);
-    if let Some(data) = unconfirmed.await.map_err(LaunchError::Lifecycle)? {
-        return Err(LaunchError::Unconfirmed(data));
+    if let Some(data) = unconfirmed.await.map_err(StartError::Lifecycle)? {
+        return Err(StartError::Unconfirmed(data));
     }
     // A forced start removes the marker, so it must have passed the other checks first.
     if config.force_new_cluster {

@@ -14,7 +14,7 @@ use node_recovery as recovery;
 use raft_node::{DurableLogError, DurableLogOptions, wal::Metadata};
 use transport_core::MemberId;
 
-use super::LaunchError;
+use super::StartError;
 
 /// Installs the result of `etcdutl recover`, if there is one and the cluster has no quorum. Returns whether it did.
 pub(super) async fn install_recovery(
@@ -51,10 +51,10 @@ pub(super) async fn check_forced_start(
     ids: Metadata,
     members: &[Member],
     removed: &[MemberId],
-) -> Result<(), LaunchError> {
+) -> Result<(), StartError> {
     match ask_peers(config, check, ids, members, removed).await {
         Ok(Takeover::Proceed) => Ok(()),
-        Ok(Takeover::QuorumExists) => Err(LaunchError::QuorumExists),
+        Ok(Takeover::QuorumExists) => Err(StartError::QuorumExists),
         Err(objection) => {
             let reason = format!("{objection}, or remove --force-new-cluster");
             Err(BootError::from(DurableLogError::Lost(reason)).into())

@@ -13,7 +13,6 @@ struct Assignment {
 impl Listeners {
     /// Replaces port 0 in the listen URLs, the advertised URLs and `--initial-cluster`. These sockets must have been
     /// bound for `config`.
-    #[doc(hidden)]
     pub fn record_ports(&self, config: &mut Config) {
         let peer_sockets = self.peers.iter().filter_map(|listener| match listener {
             PeerListener::Socket(socket) => Some(socket),

@@ -42,15 +42,12 @@ pub use self::{
     semaphore::{Acquire, Permit},
     stall::{Stall, TransferProgress},
 };
-#[doc(hidden)]
-pub use crate::compat::{PIECE_BYTES, ProposalTurn, Share, Taking};
 
 /// Bytes of each kind of memory that an account may hold without being counted against the budget.
 pub const QUIET_BYTES: usize = 64 << 10;
 /// The default chunk size for large responses.
 pub const CHUNK_BYTES: usize = 256 << 10;
 /// Maximum size of a request or response that counts as small. Small requests are not queued behind large ones.
-#[doc(hidden)]
 pub const SMALL_BYTES: usize = 16 << 10;
 
 /// The fixed cost of a proposal, which is added to its size. Processing a small put takes the cluster about as long as
@@ -58,7 +55,6 @@ pub const SMALL_BYTES: usize = 16 << 10;
 const PROPOSAL_BYTES: usize = 4 << 10;
 /// Total cost of the proposals that an account may have in flight without being counted against the budget. This allows
 /// for three small proposals, or one of 12 KiB.
-#[doc(hidden)]
 pub const UNCOUNTED_PROPOSAL_BYTES: usize = 16 << 10;
 /// An account may hold at most this many times the memory that is still free. If there is only one account, it can
 /// therefore use eight ninths of the total.
@@ -68,7 +64,7 @@ const HEADROOM_DIVISOR: usize = 32;
 /// If a connection has more unsent bytes than this, its large responses are sent in smaller chunks. This reduces the
 /// delay for its small responses, which queue behind one chunk from each stream.
 const QUEUED_BYTES: usize = 4 << 20;
-/// A queue for memory or store reads times out after making no progress for `patience` multiplied by this factor. The
+/// A queue for memory or store reads times out after making no progress for `wait_timeout` multiplied by this factor. The
 /// timeout is long because a single slow upload can hold its memory for minutes.
 const LONG_TIMEOUT_FACTOR: u32 = 100;
 
@@ -82,16 +78,13 @@ pub enum Kind {
     /// Large request messages, from when their length is announced until the RPC completes.
     Request,
     /// Data that a request keeps in memory while its response is being sent, such as a sorted range.
-    Whole,
+    Retained,
     /// Proposals in flight through Raft.
     Proposal,
     /// In-flight proposals that must not be queued behind others, such as lease revocations.
     UrgentProposal,
     /// Responses and response chunks, until they are written to the socket.
-    Answer,
-    /// No longer used by the server.
-    #[deprecated = "long answers no longer wait for each other"]
-    HeadStart,
+    Response,
     /// Permits for long reads. Hold one while reading a chunk, but never while waiting for the client.
     Read,
     /// Permits for work on an entire range, such as counting, measuring or sorting many keys. Each such operation is
@@ -99,21 +92,19 @@ pub enum Kind {
     Scan,
 }
 
-#[expect(deprecated, reason = "its metrics stay")]
-const KINDS: [Kind; 9] = [
+const KINDS: [Kind; 8] = [
     Kind::Arrived,
     Kind::Request,
-    Kind::Whole,
+    Kind::Retained,
     Kind::Proposal,
     Kind::UrgentProposal,
-    Kind::Answer,
-    Kind::HeadStart,
+    Kind::Response,
     Kind::Read,
     Kind::Scan,
 ];
 
 /// The kinds that share the memory budget. A proposal's memory is accounted to its request.
-const MEMORY_KINDS: [Kind; 4] = [Kind::Arrived, Kind::Request, Kind::Whole, Kind::Answer];
+const MEMORY_KINDS: [Kind; 4] = [Kind::Arrived, Kind::Request, Kind::Retained, Kind::Response];
 
 /// Admission control settings.
 #[derive(Clone, Copy, Debug)]
@@ -123,7 +114,7 @@ pub struct InFlightOptions {
     pub bytes: usize,
     /// How long the proposal queue may make no progress before proposals are rejected.
     #[doc(alias = "timeout")]
-    pub patience: Duration,
+    pub wait_timeout: Duration,
     /// How long a client may go without reading or sending before its request is cancelled. This applies only while
     /// other clients are waiting.
     pub stall: Duration,
@@ -133,7 +124,7 @@ impl Default for InFlightOptions {
     fn default() -> Self {
         InFlightOptions {
             bytes: node_host::memory::default_in_flight_bytes() as usize,
-            patience: Duration::from_secs(7),
+            wait_timeout: Duration::from_secs(7),
             stall: Duration::from_secs(3),
         }
     }
@@ -141,14 +132,14 @@ impl Default for InFlightOptions {
 
 impl InFlightOptions {
     fn limits(&self, kind: Kind) -> Limits {
-        let long_timeout = self.patience.saturating_mul(LONG_TIMEOUT_FACTOR);
+        let long_timeout = self.wait_timeout.saturating_mul(LONG_TIMEOUT_FACTOR);
         let cores = node_host::threads::cores();
         let (limit, timeout) = match kind {
             // Requests are charged to `Arrived` while they wait for permits of the other kinds.
             Kind::Arrived => (self.bytes / 4, long_timeout),
-            Kind::Request | Kind::Whole | Kind::Answer => (self.bytes / 16, long_timeout),
-            Kind::Proposal => (self.window().bytes(), self.patience),
-            Kind::UrgentProposal => (window::BYTES_MIN, self.patience),
+            Kind::Request | Kind::Retained | Kind::Response => (self.bytes / 16, long_timeout),
+            Kind::Proposal => (self.window().bytes(), self.wait_timeout),
+            Kind::UrgentProposal => (window::BYTES_MIN, self.wait_timeout),
             Kind::Scan => (cores.div_ceil(2) * CHUNK_BYTES, long_timeout),
             _ => (cores * CHUNK_BYTES, long_timeout),
         };
@@ -289,7 +280,6 @@ struct AccountState {
 
 impl Account {
     /// The address of the client.
-    #[doc(hidden)]
     pub fn remote(&self) -> SocketAddr {
         self.0.remote
     }
@@ -318,7 +308,6 @@ impl Account {
     }
 
     /// Whether the account would immediately be granted a permit of any size.
-    #[doc(hidden)]
     pub fn has_capacity(&self, kind: Kind) -> bool {
         let free = self.0.budget.free(kind);
         match MEMORY_KINDS.contains(&kind) {
@@ -333,14 +322,12 @@ impl Account {
     }
 
     /// Whether more than a quarter of the budget is in use, in which case smaller buffers are used.
-    #[doc(hidden)]
     pub fn is_under_pressure(&self) -> bool {
         self.memory_used() > self.0.budget.options.bytes / 4
     }
 
     /// Whether an optional buffer of this size keeps total usage within an eighth of the budget, which is well below
     /// the point at which other requests are affected.
-    #[doc(hidden)]
     pub fn can_spare(&self, bytes: usize) -> bool {
         self.memory_used().saturating_add(bytes) <= self.0.budget.options.bytes / 8
     }
@@ -354,16 +341,14 @@ impl Account {
 
     /// The size of the next chunk of a large response. This is how much memory a stream holds if its client stops
     /// reading.
-    #[doc(hidden)]
     pub fn chunk_bytes(&self) -> usize {
-        match self.held(Kind::Answer).load(Relaxed) > QUEUED_BYTES || self.is_under_pressure() {
+        match self.held(Kind::Response).load(Relaxed) > QUEUED_BYTES || self.is_under_pressure() {
             true => 2 * SMALL_BYTES,
             false => CHUNK_BYTES,
         }
     }
 
     /// The connection's progress counters.
-    #[doc(hidden)]
     pub fn progress(&self) -> &TransferProgress {
         &self.0.progress
     }
@@ -375,9 +360,8 @@ impl Account {
     }
 
     /// Whether the account may be sent a small response, or a response to a write, without a permit.
-    #[doc(hidden)]
     pub fn may_respond(&self) -> bool {
-        self.is_quiet(Kind::Answer) || self.0.budget.has_headroom(Kind::Answer)
+        self.is_quiet(Kind::Response) || self.0.budget.has_headroom(Kind::Response)
     }
 
     /// Waits until there is room for a response, unless [`may_respond`](Self::may_respond) is true. Call this before
@@ -388,7 +372,7 @@ impl Account {
     pub async fn wait_for_capacity(&self) -> Result<()> {
         match self.may_respond() {
             true => Ok(()),
-            false => Acquire::for_capacity(self, Kind::Answer).await.map(drop),
+            false => Acquire::for_capacity(self, Kind::Response).await.map(drop),
         }
     }
 

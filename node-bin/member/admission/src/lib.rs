@@ -4,6 +4,5 @@
 
 #![forbid(unsafe_code)]
 
-mod compat;
 pub mod in_flight;
 pub mod offload;

@@ -19,7 +19,7 @@ use std::{
 };
 
 use kvstore::{ApplyError, Cancellation, Reader};
-use node_member_error::{MemberError, RequestError, Result};
+use node_member_error::{Result, ServerError};
 use raft_node::Fault;
 use tokio::{
     runtime::{Builder, Handle, Runtime},
@@ -29,7 +29,6 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-#[doc(hidden)]
 pub use self::converters::Converters;
 
 /// Blocking threads per core that are reserved for computations.
@@ -84,7 +83,6 @@ impl Offload {
 
     /// Runs offloaded work on the current runtime instead of a separate one. This is for tests in simulated time,
     /// because tokio's paused clock only waits for the threads of its own runtime.
-    #[doc(hidden)]
     pub fn on_current_runtime() -> Offload {
         Offload::with_handles(Handle::current(), Handle::current(), Vec::new())
     }
@@ -137,13 +135,11 @@ impl Offload {
 
     /// Like [`disk`](Self::disk), but these threads have a low scheduling priority. Their work must not spawn threads, or
     /// take the key index's lock.
-    #[doc(hidden)]
     pub fn bulk(&self) -> &DiskThreads {
         &self.bulk
     }
 
     /// The threads that convert large messages to and from JSON.
-    #[doc(hidden)]
     pub fn converters(&self) -> &Converters {
         &self.converters
     }
@@ -158,7 +154,7 @@ impl Offload {
         reader: &Reader,
         read: impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static,
     ) -> Result<T> {
-        let read = self.try_read_with_permit(reader, async { Ok(()) }, read);
+        let read = self.read_with_permit(reader, async { Ok(()) }, read);
         Ok(read.await?)
     }
 
@@ -167,19 +163,18 @@ impl Offload {
     ///
     /// # Errors
     /// Returns any error from `acquire_permit` or [`read`](Self::read).
-    #[doc(hidden)]
-    pub async fn try_read_with_permit<T: Send + 'static, Permit: Send>(
+    pub async fn read_with_permit<T: Send + 'static, Permit: Send>(
         &self,
         reader: &Reader,
         acquire_permit: impl Future<Output = Result<Permit>> + Send + 'static,
         read: impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static,
-    ) -> Result<T, RequestError> {
+    ) -> Result<T> {
         let read = Arc::new(read);
         let short_read = self
             .disk
             .read_within(SHORT_READ_BYTES, reader, Arc::clone(&read));
         match short_read.await {
-            Err(RequestError::Member(MemberError::Apply(ApplyError::Interrupted))) => {}
+            Err(ServerError::Apply(ApplyError::Interrupted)) => {}
             outcome => return outcome,
         }
         let disk = self.disk.clone();
@@ -187,7 +182,7 @@ impl Offload {
         let permits = Arc::clone(&self.long_reads);
         let long_read = self.serve(async move {
             let _permit = acquire_permit.await?;
-            let _long_read_permit = permits.acquire().await.map_err(|_| MemberError::Stopped)?;
+            let _long_read_permit = permits.acquire().await.map_err(|_| ServerError::Stopped)?;
             disk.read_within(usize::MAX, &reader, read).await
         });
         long_read.await?
@@ -211,11 +206,10 @@ impl DiskThreads {
     /// # Errors
     /// Returns any error from [`Offload::serve`], or a stalled-disk error if no thread becomes available within a
     /// minute.
-    #[doc(hidden)]
-    pub async fn try_run<T: Send + 'static>(
+    pub async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, RequestError> {
+    ) -> Result<T> {
         let pool = self.pool.clone();
         let permits = Arc::clone(&self.permits);
         // The thread owns the permit, because it may stay blocked after the request is cancelled.
@@ -232,8 +226,8 @@ impl DiskThreads {
             let permit = timeout(DISK_THREAD_TIMEOUT, permits.acquire_owned());
             let permit = permit
                 .await
-                .map_err(|_| RequestError::Unhealthy(Fault::DiskStalled))?;
-            Ok(start(permit.map_err(|_| MemberError::Stopped)?).await?)
+                .map_err(|_| ServerError::from(Fault::DiskStalled))?;
+            Ok(start(permit.map_err(|_| ServerError::Stopped)?).await?)
         });
         joined(queued_task).await?
     }
@@ -244,7 +238,7 @@ impl DiskThreads {
         bytes_max: usize,
         reader: &Reader,
         read: Arc<impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static>,
-    ) -> Result<T, RequestError> {
+    ) -> Result<T> {
         let alive = Arc::new(());
         let weak_alive = Arc::downgrade(&alive);
         let scanned = AtomicUsize::new(0);
@@ -252,7 +246,7 @@ impl DiskThreads {
             let scanned = scanned.fetch_add(bytes, Relaxed).saturating_add(bytes);
             weak_alive.strong_count() > 0 && scanned <= bytes_max
         }));
-        let outcome = self.try_run(move || read(&reader)).await?;
+        let outcome = self.run(move || read(&reader)).await?;
         drop(alive);
         Ok(outcome?)
     }
@@ -273,11 +267,11 @@ pub async fn joined<T>(task: JoinHandle<T>) -> Result<T> {
 }
 
 /// The error for a request whose task has panicked, or was dropped by a runtime that is shutting down.
-fn task_error(error: tokio::task::JoinError) -> MemberError {
+fn task_error(error: tokio::task::JoinError) -> ServerError {
     if error.is_panic() {
-        MemberError::Other("etcdserver: the request handler panicked".into())
+        ServerError::Other("etcdserver: the request handler panicked".into())
     } else {
-        MemberError::Stopped
+        ServerError::Stopped
     }
 }
 
@@ -421,7 +415,7 @@ mod tests {
         for client in 1..=10 * threads {
             let disk = Arc::clone(&disk);
             let count = Arc::clone(&started);
-            let read = offload.disk().try_run(move || {
+            let read = offload.disk().run(move || {
                 count.fetch_add(1, Relaxed);
                 drop(disk.read());
             });
@@ -443,7 +437,7 @@ mod tests {
         }
         drop(release_tx);
         fault.join().unwrap();
-        assert_eq!(offload.disk().try_run(|| 7).await, Ok(7));
+        assert_eq!(offload.disk().run(|| 7).await, Ok(7));
         assert_eq!(started.load(Relaxed), threads);
     }
 
@@ -470,7 +464,7 @@ mod tests {
             held_permits,
             offload.disk.permits.acquire_many(threads as u32).await,
         );
-        let short_read = |_| Box::pin(offload.disk().try_run(|| ()));
+        let short_read = |_| Box::pin(offload.disk().run(|| ()));
         let mut paused_short: Vec<_> = (0..threads).map(short_read).collect();
         let _ = timeout(poll_time, join_all(&mut paused_short)).await;
         drop(held_permits);
@@ -488,8 +482,8 @@ mod tests {
         let offload = Offload::start().unwrap();
         let normal = niceness();
         let measure_both = |_| async {
-            let bulk = offload.bulk().try_run(niceness).await.unwrap();
-            (bulk, offload.disk().try_run(niceness).await.unwrap())
+            let bulk = offload.bulk().run(niceness).await.unwrap();
+            (bulk, offload.disk().run(niceness).await.unwrap())
         };
         assert_eq!(
             join_all((0..50).map(measure_both)).await,
@@ -502,7 +496,7 @@ mod tests {
         let offload = Offload::start().unwrap();
         let result = offload.compute(|| panic!("on purpose")).await;
         let text = "etcdserver: the request handler panicked".into();
-        assert_eq!(result, Err::<(), _>(MemberError::Other(text)));
+        assert_eq!(result, Err::<(), _>(ServerError::Other(text)));
         let test_thread = thread::current().id();
         let offload_thread = offload.serve(async { thread::current().id() }).await;
         assert_ne!(offload_thread, Ok(test_thread));

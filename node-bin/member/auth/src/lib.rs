@@ -9,7 +9,6 @@
 
 #![forbid(unsafe_code)]
 
-mod compat;
 pub mod jwt;
 pub mod passwords;
 pub mod simple;

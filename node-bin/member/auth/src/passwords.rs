@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use kvstore::auth::password;
 use node_admission::offload::Offload;
-use node_member_error::{MemberError, Result};
+use node_member_error::{Result, ServerError};
 use tokio::sync::Semaphore;
 
 /// Maximum number of requests waiting to hash a password.
@@ -44,7 +44,7 @@ impl Passwords {
         });
         match hashed.await? {
             Ok(hash) => Ok(password::to_entry(&hash)),
-            Err(error) => Err(MemberError::Other(error.to_string())),
+            Err(error) => Err(ServerError::Other(error.to_string())),
         }
     }
 
@@ -65,10 +65,10 @@ impl Passwords {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T> {
         let queue_slot = self.waiting.try_acquire();
-        let queue_slot = queue_slot.map_err(|_| MemberError::TooManyRequests)?;
+        let queue_slot = queue_slot.map_err(|_| ServerError::TooManyRequests)?;
         let permit = Arc::clone(&self.permits).acquire_owned();
         let permit = tokio::time::timeout(self.timeout, permit).await;
-        let permit = permit.map_err(|_| MemberError::TooManyRequests)?;
+        let permit = permit.map_err(|_| ServerError::TooManyRequests)?;
         drop(queue_slot);
         let work_with_permit = move || {
             let _permit = permit;
@@ -106,7 +106,7 @@ mod tests {
         );
         let too_long_result = passwords.hash(&offload, vec![b'x'; 73].into()).await;
         let text = "bcrypt: password length exceeds 72 bytes";
-        assert_eq!(too_long_result, Err(MemberError::Other(text.into())));
+        assert_eq!(too_long_result, Err(ServerError::Other(text.into())));
     }
 
     #[tokio::test]
@@ -136,7 +136,7 @@ mod tests {
         while passwords.waiting.available_permits() > 0 {
             tokio::task::yield_now().await;
         }
-        let rejection = Err(MemberError::TooManyRequests);
+        let rejection = Err(ServerError::TooManyRequests);
         assert_eq!(passwords.hash(&offload, "x".into()).await, rejection);
         for waiter in waiters {
             assert_eq!(waiter.await.unwrap(), rejection);

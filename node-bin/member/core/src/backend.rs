@@ -32,12 +32,7 @@ use node_config::Url;
 use raft_node::Fault;
 use transport_core::MemberId;
 
-use super::{
-    deadlines::Deadlines,
-    error::{MemberError, RequestError, Result},
-};
-
-pub use crate::compat::identify;
+use super::{deadlines::Deadlines, error::Result};
 
 /// The running member as seen by the gRPC services (etcd: server/etcdserver/v3_server.go).
 ///
@@ -64,19 +59,17 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
     fn status(&self) -> raft_node::Status;
 
     /// Returns whether this member knows a leader, or a leadership transfer is about to elect one.
-    #[doc(hidden)]
     fn has_or_expects_leader(&self) -> bool {
         self.status().leader.is_some()
     }
 
     /// Returns the fault affecting this member, or `None` if it is healthy.
-    fn trouble(&self) -> Option<Fault> {
+    fn fault(&self) -> Option<Fault> {
         None
     }
 
     /// Whether new proposals are currently queued instead of being passed to Raft. Dropping the future of a queued
     /// proposal withdraws it.
-    #[doc(hidden)]
     fn is_queuing_proposals(&self) -> bool {
         self.status().leader.is_none()
     }
@@ -124,17 +117,6 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
         proposal: Request,
     ) -> impl Future<Output = Result<Response>> + Send;
 
-    /// Like [`propose_as`](Self::propose_as), but returns a fully typed error.
-    #[doc(hidden)]
-    #[expect(clippy::disallowed_methods, reason = "for backends of other crates")]
-    fn try_propose_as(
-        &self,
-        user: Identity,
-        proposal: Request,
-    ) -> impl Future<Output = Result<Response, RequestError>> + Send {
-        with_typed_error(self.propose_as(user, proposal))
-    }
-
     /// Raises an alarm for a member.
     fn raise(
         &self,
@@ -146,19 +128,11 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
             member_id: member.0,
             alarm: alarm as i32,
         };
-        let proposal = self.try_propose_as(Identity::default(), Request::Alarm(request));
-        async { Ok(proposal.await?) }
+        self.propose_as(Identity::default(), Request::Alarm(request))
     }
 
     /// Waits until every entry committed before this call has been applied locally.
-    fn linearizable(&self) -> impl Future<Output = Result<()>> + Send;
-
-    /// Like [`linearizable`](Self::linearizable), but returns a fully typed error.
-    #[doc(hidden)]
-    #[expect(clippy::disallowed_methods, reason = "for backends of other crates")]
-    fn try_wait_linearizable(&self) -> impl Future<Output = Result<(), RequestError>> + Send {
-        with_typed_error(self.linearizable())
-    }
+    fn wait_linearizable(&self) -> impl Future<Output = Result<()>> + Send;
 
     /// Transfers leadership from this member to another voter and waits for the result.
     ///
@@ -217,52 +191,6 @@ pub trait MembershipBackend {
         id: MemberId,
         token: Option<&[u8]>,
     ) -> impl Future<Output = Result<Vec<Member>>> + Send;
-
-    #[doc(hidden)]
-    #[expect(clippy::disallowed_methods, reason = "for backends of other crates")]
-    fn try_member_add(
-        &self,
-        peer_urls: Vec<Url>,
-        is_learner: bool,
-    ) -> impl Future<Output = Result<(Member, Vec<Member>), RequestError>> + Send {
-        with_typed_error(self.member_add(peer_urls, is_learner))
-    }
-
-    #[doc(hidden)]
-    #[expect(clippy::disallowed_methods, reason = "for backends of other crates")]
-    fn try_member_remove(
-        &self,
-        id: MemberId,
-    ) -> impl Future<Output = Result<Vec<Member>, RequestError>> + Send {
-        with_typed_error(self.member_remove(id))
-    }
-
-    #[doc(hidden)]
-    #[expect(clippy::disallowed_methods, reason = "for backends of other crates")]
-    fn try_member_update(
-        &self,
-        id: MemberId,
-        peer_urls: Vec<Url>,
-    ) -> impl Future<Output = Result<Vec<Member>, RequestError>> + Send {
-        with_typed_error(self.member_update(id, peer_urls))
-    }
-
-    #[doc(hidden)]
-    #[expect(clippy::disallowed_methods, reason = "for backends of other crates")]
-    fn try_member_promote(
-        &self,
-        id: MemberId,
-        token: Option<&[u8]>,
-    ) -> impl Future<Output = Result<Vec<Member>, RequestError>> + Send {
-        with_typed_error(self.member_promote(id, token))
-    }
-}
-
-/// Awaits `future` and converts its error to a `RequestError`. This serves backends that implement only the stable methods
-/// and not their `try_` variants.
-#[expect(clippy::disallowed_methods, reason = "for backends of other crates")]
-async fn with_typed_error<T>(future: impl Future<Output = Result<T>>) -> Result<T, RequestError> {
-    future.await.map_err(MemberError::into_typed)
 }
 
 /// Strips the optional `Bearer` prefix from a token.
@@ -271,20 +199,24 @@ pub fn bare_token(value: &[u8]) -> &[u8] {
 }
 
 /// Marks an HTTP request that arrived over TLS. If client certificates are required, the client presented a valid one.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct SecureClient {
     /// The user named by the certificate's common name.
     pub common_name: Option<Arc<str>>,
 }
 
-/// Identifies the user as described for [`identify`], with a fully typed error.
-#[doc(hidden)]
-pub async fn try_identify(
+/// Identifies the user from the token or, if there is none, from the certificate. The identity is empty while
+/// authentication is disabled. An invalid token is rejected even if the certificate names a user (etcd:
+/// etcdserver/v3_server.go, `AuthInfoFromCtx`).
+///
+/// # Errors
+/// Returns `InvalidAuthToken` for an invalid token. Returns a timeout error if this member does not apply the log entry
+/// that issued the token in time.
+pub async fn identify(
     backend: &impl ServerBackend,
     token: Option<&[u8]>,
     common_name: Option<&str>,
-) -> Result<Identity, RequestError> {
+) -> Result<Identity> {
     if !backend.reader().auth_enabled() {
         return Ok(Identity::default());
     }
@@ -314,14 +246,14 @@ async fn jwt_claims(
     backend: &impl ServerBackend,
     tokens: &JwtTokens,
     token: &[u8],
-) -> Result<Claims, RequestError> {
+) -> Result<Claims> {
     let claims = || tokens.verify_unrevoked(token, SystemTime::now(), &backend.reader().auth());
     if let Some(claims) = claims() {
         return Ok(claims);
     }
     let is_ahead = |claims: Claims| claims.revision > backend.reader().auth().revision();
     if (tokens.verify(token, SystemTime::now())).is_some_and(is_ahead) {
-        Box::pin(backend.try_wait_linearizable()).await?;
+        Box::pin(backend.wait_linearizable()).await?;
     }
     Ok(claims().ok_or(ApplyError::InvalidAuthToken)?)
 }
@@ -331,7 +263,7 @@ async fn simple_token_user(
     backend: &impl ServerBackend,
     tokens: &SimpleTokens,
     token: &[u8],
-) -> Result<Bytes, RequestError> {
+) -> Result<Bytes> {
     let user = || tokens.user_of(token, Instant::now());
     if let Some(user) = user() {
         return Ok(user);
@@ -341,7 +273,7 @@ async fn simple_token_user(
         // The client received the token after the login entry was committed, so a linearizable read waits for that
         // entry. The read also bounds the wait if the index in the token is forged. Upstream etcd, by contrast, waits
         // until the client gives up.
-        Box::pin(backend.try_wait_linearizable()).await?;
+        Box::pin(backend.wait_linearizable()).await?;
     }
     Ok(user().ok_or(ApplyError::InvalidAuthToken)?)
 }

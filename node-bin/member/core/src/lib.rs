@@ -28,7 +28,6 @@ pub mod bootstrap {
     pub mod v2_data;
 }
 
-mod compat;
 pub mod data_fault;
 pub mod deadlines;
 

@@ -18,7 +18,7 @@ use transport_core::{
 use self::rules::Voter;
 use super::{
     backend::MembershipBackend,
-    error::{MemberError, RequestError, Result},
+    error::{Result, ServerError},
     server::RunningMember,
 };
 
@@ -32,7 +32,7 @@ impl RunningMember {
         kind: ConfChangeType,
         node: MemberId,
         context: Vec<u8>,
-    ) -> Result<Vec<Member>, RequestError> {
+    ) -> Result<Vec<Member>> {
         let attempts = async {
             loop {
                 let change = ConfChange {
@@ -55,14 +55,12 @@ impl RunningMember {
 
     /// Returns whether `id` is another member that is known to be running. The leader's messages can arrive before its
     /// streams have opened.
-    #[doc(hidden)]
     pub fn is_in_contact_with(&self, id: MemberId) -> bool {
         id != self.id()
             && (self.transport.active_since(id).is_some() || self.node.status().leader == Some(id))
     }
 
     /// Returns the other members, except those that have never started and are not in contact now.
-    #[doc(hidden)]
     pub fn started_peers(&self) -> Vec<Member> {
         let mut members = self.reader.members();
         members.retain(|other| {
@@ -104,17 +102,14 @@ impl RunningMember {
     }
 
     /// Promotes a learner to a voter. Returns `NotLeader` unless this member is the established leader.
-    pub(crate) async fn try_promote_locally(
-        &self,
-        id: MemberId,
-    ) -> Result<Vec<Member>, RequestError> {
+    pub(crate) async fn promote_locally(&self, id: MemberId) -> Result<Vec<Member>> {
         let outcome = self.promote_as_leader(id).await;
         match &outcome {
             Ok(_) => self.metrics.learner_promote_successes.increment(1),
             // Do not count this as a failure here, because the leader records the request in its own metrics.
-            Err(RequestError::Member(MemberError::NotLeader)) => {}
+            Err(ServerError::NotLeader) => {}
             // Using arbitrary messages as label values would create an unbounded number of time series.
-            Err(RequestError::Member(MemberError::Other(_)) | RequestError::Unhealthy(_)) => {
+            Err(ServerError::Other(_) | ServerError::Fault(_)) => {
                 self.metrics.learner_promote_failed("other")
             }
             Err(error) => self.metrics.learner_promote_failed(&error.to_string()),
@@ -122,9 +117,9 @@ impl RunningMember {
         outcome
     }
 
-    async fn promote_as_leader(&self, id: MemberId) -> Result<Vec<Member>, RequestError> {
+    async fn promote_as_leader(&self, id: MemberId) -> Result<Vec<Member>> {
         if !self.is_leader() {
-            return Err(MemberError::NotLeader.into());
+            return Err(ServerError::NotLeader.into());
         }
         let member = self
             .reader
@@ -141,27 +136,11 @@ impl RunningMember {
 }
 
 impl MembershipBackend for RunningMember {
-    async fn member_add(&self, urls: Vec<Url>, is_learner: bool) -> Result<(Member, Vec<Member>)> {
-        Ok(self.try_member_add(urls, is_learner).await?)
-    }
-
-    async fn member_remove(&self, id: MemberId) -> Result<Vec<Member>> {
-        Ok(self.try_member_remove(id).await?)
-    }
-
-    async fn member_update(&self, id: MemberId, peer_urls: Vec<Url>) -> Result<Vec<Member>> {
-        Ok(self.try_member_update(id, peer_urls).await?)
-    }
-
-    async fn member_promote(&self, id: MemberId, token: Option<&[u8]>) -> Result<Vec<Member>> {
-        Ok(self.try_member_promote(id, token).await?)
-    }
-
-    async fn try_member_add(
+    async fn member_add(
         &self,
         peer_urls: Vec<Url>,
         is_learner: bool,
-    ) -> Result<(Member, Vec<Member>), RequestError> {
+    ) -> Result<(Member, Vec<Member>)> {
         self.check_reconfig(|voters| rules::check_can_add(voters, is_learner))?;
         let peer_urls: Vec<String> = peer_urls.iter().map(ToString::to_string).collect();
         let now = SystemTime::now()
@@ -184,7 +163,7 @@ impl MembershipBackend for RunningMember {
         Ok((member, members))
     }
 
-    async fn try_member_remove(&self, id: MemberId) -> Result<Vec<Member>, RequestError> {
+    async fn member_remove(&self, id: MemberId) -> Result<Vec<Member>> {
         let is_learner = self
             .reader
             .member(id)
@@ -195,11 +174,7 @@ impl MembershipBackend for RunningMember {
             .await
     }
 
-    async fn try_member_update(
-        &self,
-        id: MemberId,
-        peer_urls: Vec<Url>,
-    ) -> Result<Vec<Member>, RequestError> {
+    async fn member_update(&self, id: MemberId, peer_urls: Vec<Url>) -> Result<Vec<Member>> {
         let peer_urls = peer_urls.iter().map(ToString::to_string).collect();
         let member = Member {
             id,
@@ -210,16 +185,12 @@ impl MembershipBackend for RunningMember {
             .await
     }
 
-    async fn try_member_promote(
-        &self,
-        id: MemberId,
-        token: Option<&[u8]>,
-    ) -> Result<Vec<Member>, RequestError> {
+    async fn member_promote(&self, id: MemberId, token: Option<&[u8]>) -> Result<Vec<Member>> {
         let started = Instant::now();
         let forwarding = async {
             loop {
-                match self.try_promote_locally(id).await {
-                    Err(RequestError::Member(MemberError::NotLeader)) => {}
+                match self.promote_locally(id).await {
+                    Err(ServerError::NotLeader) => {}
                     outcome => return outcome,
                 }
                 let leader = self.node.status().leader.filter(|id| *id != self.id());

@@ -29,12 +29,12 @@ use transport_http::{
 };
 
 use super::{
-    backend::{bare_token, try_identify},
+    backend::{bare_token, identify},
     bootstrap::{
         dropped_members,
         peer_check::{ANNOUNCEMENT_HEADER, Announcement, StartKind},
     },
-    error::{MemberError, Result},
+    error::{Result, ServerError},
     peers::{
         endpoints::{self, DROPPED_PATH, PeerState},
         hash::{HashHeader, HashKv},
@@ -77,7 +77,6 @@ impl PeerSecurity {
     }
 
     /// The TLS configuration, if peer TLS is enabled.
-    #[doc(hidden)]
     pub fn tls(&self) -> Option<&Tls> {
         self.tls.as_ref()
     }
@@ -127,7 +126,7 @@ impl PeerSecurity {
                         true => Ok(respond.await),
                         false => joined(request_tasks.spawn_on(respond, &client_runtime)).await,
                     };
-                    let unavailable = |cause: MemberError| {
+                    let unavailable = |cause: ServerError| {
                         error(StatusCode::SERVICE_UNAVAILABLE, &cause.to_string())
                     };
                     response.unwrap_or_else(unavailable).map(PeerBody::from)
@@ -201,9 +200,9 @@ impl PeerState for RunningMember {
     }
 
     async fn promote(&self, id: MemberId, authorization: Option<&[u8]>) -> Result<Vec<Member>> {
-        let user = try_identify(self, authorization.map(bare_token), None).await?;
+        let user = identify(self, authorization.map(bare_token), None).await?;
         self.reader.auth().check_admin(&user)?;
-        Ok(self.try_promote_locally(id).await?)
+        Ok(self.promote_locally(id).await?)
     }
 
     async fn hash_kv(&self, revision: i64) -> Result<HashKv, String> {

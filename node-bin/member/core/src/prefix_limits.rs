@@ -18,11 +18,11 @@ use kvstore::{
 };
 use node_client::keys::prefix_end;
 use node_config::Config;
-use node_telemetry::metrics::{SharedRecorder, chores};
+use node_telemetry::metrics::{SharedRecorder, upkeep};
 use tokio::time::{Instant, sleep};
 use transport_core::metrics::{Counter, Gauge};
 
-use crate::{backend::ServerBackend, error::RequestError};
+use crate::{backend::ServerBackend, error::ServerError};
 
 /// Minimum delay between two measurements.
 const MIN_DELAY: Duration = Duration::from_secs(1);
@@ -53,8 +53,8 @@ impl PrefixLimits {
                 "enforcing a prefix quota; it does not apply to writes through upstream etcd members or members \
                  without --quota-prefix"
             );
-            chores::set_prefix_limit(recorder, prefix, *max_bytes);
-            let (gauge, rejections) = chores::of_prefix(recorder, prefix);
+            upkeep::set_prefix_limit(recorder, prefix, *max_bytes);
+            let (gauge, rejections) = upkeep::of_prefix(recorder, prefix);
             Limit {
                 prefix: prefix.clone(),
                 max_bytes: *max_bytes,
@@ -71,12 +71,11 @@ impl PrefixLimits {
     ///
     /// # Errors
     /// Returns `NoSpace` if a put would create a key under a full prefix, or any error from a linearizable read.
-    #[doc(hidden)]
-    pub async fn try_admit(
+    pub async fn admit(
         &self,
         backend: &impl ServerBackend,
         operation: Operation<'_>,
-    ) -> Result<(), RequestError> {
+    ) -> Result<(), ServerError> {
         let mut puts = Vec::new();
         match operation {
             Operation::Put(put) => puts.push(put),
@@ -87,7 +86,7 @@ impl PrefixLimits {
             return Ok(());
         }
         // The key may have been created by an entry that this member has not applied yet.
-        backend.try_wait_linearizable().await?;
+        backend.wait_linearizable().await?;
         self.charge(backend.reader(), &puts)
             .map_or(Ok(()), |exceeded_limit| {
                 exceeded_limit.rejections.increment(1);

@@ -70,24 +70,12 @@ impl RaftThread {
         Transport::start(config, Arc::new(inbound))
     }
 
-    /// Starts the Raft node on this thread. The WAL and the state machine each get their own thread.
+    /// Starts the Raft node on this thread. The WAL and the state machine each get their own thread. A sole voter
+    /// campaigns only when `gate` allows it.
     ///
     /// # Errors
     /// Returns any error from [`Node::start`].
     pub fn start_node(
-        &self,
-        config: NodeConfig,
-        log: DurableLog,
-        machine: KvStateMachine,
-        transport: RaftTransport,
-        leases: Arc<LeaseTimers>,
-    ) -> Result<Node<ProposalResult>, raft_node::StartError> {
-        self.start_gated_node(config, log, machine, transport, leases, Arc::default())
-    }
-
-    /// Like [`start_node`](Self::start_node), but a sole voter campaigns only when `gate` allows it.
-    #[doc(hidden)]
-    pub fn start_gated_node(
         &self,
         config: NodeConfig,
         log: DurableLog,

@@ -30,7 +30,7 @@ use transport_core::MemberId;
 use super::{
     backend::ServerBackend,
     deadlines::Deadlines,
-    error::{MemberError, ProposalResult, RequestError, Result},
+    error::{ProposalResult, Result, ServerError},
     lease_timers::LeaseTimers,
     peers::{inbound::PeerTransport, peer_client::PeerClient, versions::Versions},
     request::{id::RequestIds, limits, timeout as timeouts},
@@ -86,12 +86,7 @@ impl RunningMember {
     }
 
     /// Like [`submit`](RunningMember::submit), but an urgent proposal is accepted even when others are rejected.
-    async fn submit_with_urgency(
-        &self,
-        id: u64,
-        data: Bytes,
-        is_urgent: bool,
-    ) -> Result<Response, RequestError> {
+    async fn submit_with_urgency(&self, id: u64, data: Bytes, is_urgent: bool) -> Result<Response> {
         self.check_proposal(data.len(), is_urgent)?;
         self.await_proposal(|| self.node.propose_on_full_disk(id, data))
             .await
@@ -123,11 +118,7 @@ impl RunningMember {
     }
 
     /// Waits for the result of a proposal, up to the request timeout.
-    #[doc(hidden)]
-    pub async fn await_proposal<F>(
-        &self,
-        propose: impl FnOnce() -> F,
-    ) -> Result<Response, RequestError>
+    pub async fn await_proposal<F>(&self, propose: impl FnOnce() -> F) -> Result<Response>
     where
         F: Future<Output = Result<ProposalResult, ProposeError>>,
     {
@@ -150,25 +141,25 @@ impl RunningMember {
             .wait(started.into(), deadline.into(), request)
     }
 
-    fn propose_error(&self, error: &ProposeError, started: Instant) -> RequestError {
-        RequestError::Member(match error {
+    fn propose_error(&self, error: &ProposeError, started: Instant) -> ServerError {
+        match error {
             // etcd also waits for a leader until the timeout and returns the same error.
-            ProposeError::NoLeader | ProposeError::Timeout => return self.timeout_error(started),
-            ProposeError::TooManyRequests => MemberError::TooManyRequests,
-            ProposeError::DiskFull => MemberError::DiskFull,
-            ProposeError::Behind(fault) => return RequestError::Unhealthy(*fault),
-            ProposeError::LastVoter => MemberError::NotEnoughStartedMembers,
-            ProposeError::Superseded | ProposeError::TermOver => MemberError::LeaderChanged,
-            ProposeError::LeaderLost => MemberError::TimeoutDueToLeaderFail,
-            ProposeError::Stopped | ProposeError::Removed => MemberError::Stopped,
-            other => MemberError::Other(format!("etcdserver: {other}")),
-        })
+            ProposeError::NoLeader | ProposeError::Timeout => self.timeout_error(started),
+            ProposeError::TooManyRequests => ServerError::TooManyRequests,
+            ProposeError::DiskFull => ServerError::DiskFull,
+            ProposeError::Behind(fault) => (*fault).into(),
+            ProposeError::LastVoter => ServerError::NotEnoughStartedMembers,
+            ProposeError::Superseded | ProposeError::TermOver => ServerError::LeaderChanged,
+            ProposeError::LeaderLost => ServerError::TimeoutDueToLeaderFail,
+            ProposeError::Stopped | ProposeError::Removed => ServerError::Stopped,
+            other => ServerError::Other(format!("etcdserver: {other}")),
+        }
     }
 
     /// The error for a request that started at `started` and timed out.
-    pub(super) fn timeout_error(&self, started: Instant) -> RequestError {
-        if let Some(fault) = self.trouble().filter(|fault| *fault != Fault::Damaged) {
-            return RequestError::Unhealthy(fault);
+    pub(super) fn timeout_error(&self, started: Instant) -> ServerError {
+        if let Some(fault) = self.fault().filter(|fault| *fault != Fault::Damaged) {
+            return ServerError::from(fault);
         }
         let elapsed = started.elapsed();
         let is_connected = |id: MemberId| {
@@ -188,12 +179,12 @@ impl RunningMember {
                 voters.iter().filter(|voter| is_connected(voter.id)).count() > voters.len() / 2
             }
         };
-        RequestError::Member(timeouts::error(
+        timeouts::error(
             started,
             *self.leader_elected.lock(),
             self.config.election_timeout(),
             connected_since_start,
-        ))
+        )
     }
 
     /// The response for `/version`.
@@ -226,7 +217,7 @@ impl ServerBackend for RunningMember {
         self.node.status().leader.is_some() || self.node.expects_leader()
     }
 
-    fn trouble(&self) -> Option<Fault> {
+    fn fault(&self) -> Option<Fault> {
         self.node.health().borrow().fault()
     }
 
@@ -270,26 +261,18 @@ impl ServerBackend for RunningMember {
         &self.authentication
     }
 
-    async fn propose_as(&self, user: Identity, proposal: Request) -> Result<Response> {
-        Ok(self.try_propose_as(user, proposal).await?)
-    }
-
     // Not an `async fn`, which would keep the proposal in memory for as long as its result is awaited.
-    fn try_propose_as(
+    fn propose_as(
         &self,
         user: Identity,
         proposal: Request,
-    ) -> impl Future<Output = Result<Response, RequestError>> + Send {
+    ) -> impl Future<Output = Result<Response>> + Send {
         let id = self.request_ids.next();
         let is_urgent = limits::is_urgent(&proposal);
         self.submit_with_urgency(id, proposal.encode(&user.header(id)), is_urgent)
     }
 
-    async fn linearizable(&self) -> Result<()> {
-        Ok(self.try_wait_linearizable().await?)
-    }
-
-    async fn try_wait_linearizable(&self) -> Result<(), RequestError> {
+    async fn wait_linearizable(&self) -> Result<()> {
         let started = Instant::now();
         match self
             .with_request_timeout(started, pin!(self.node.read_index()))
@@ -305,9 +288,9 @@ impl ServerBackend for RunningMember {
                 }
                 Ok(())
             }
-            Some(Err(ReadError::TooManyRequests)) => Err(MemberError::TooManyRequests.into()),
-            Some(Err(ReadError::Behind(fault))) => Err(RequestError::Unhealthy(fault)),
-            Some(Err(ReadError::Stopped)) => Err(MemberError::Stopped.into()),
+            Some(Err(ReadError::TooManyRequests)) => Err(ServerError::TooManyRequests.into()),
+            Some(Err(ReadError::Behind(fault))) => Err(ServerError::from(fault)),
+            Some(Err(ReadError::Stopped)) => Err(ServerError::Stopped.into()),
             Some(Err(_)) | None => Err(self.timeout_error(started)),
         }
     }
@@ -318,7 +301,7 @@ impl ServerBackend for RunningMember {
             .member(to)
             .is_some_and(|member| !member.is_learner);
         if !is_voter {
-            return Err(MemberError::BadLeaderTransferee);
+            return Err(ServerError::BadLeaderTransferee);
         }
         let started = Instant::now();
         let leader = self.node.status().leader.unwrap_or_default();
@@ -330,16 +313,16 @@ impl ServerBackend for RunningMember {
         let transfer = async {
             match self.node.transfer_leadership(to).await {
                 Ok(()) => {}
-                Err(TransferError::NotLeader) => return Err(MemberError::NotLeader),
-                Err(TransferError::NotVoter(_)) => return Err(MemberError::BadLeaderTransferee),
-                Err(_) => return Err(MemberError::Stopped),
+                Err(TransferError::NotLeader) => return Err(ServerError::NotLeader),
+                Err(TransferError::NotVoter(_)) => return Err(ServerError::BadLeaderTransferee),
+                Err(_) => return Err(ServerError::Stopped),
             }
             if leadership
                 .wait_for(|current| current.leader == Some(to))
                 .await
                 .is_err()
             {
-                return Err(MemberError::Stopped);
+                return Err(ServerError::Stopped);
             }
             tracing::info!(
                 local_member_id = %self.id(), old_leader_member_id = %leader, new_leader_member_id = %to,
@@ -349,7 +332,7 @@ impl ServerBackend for RunningMember {
         };
         match timeout(self.config.request_timeout(), transfer).await {
             Ok(outcome) => outcome,
-            Err(_) => Err(MemberError::TimeoutLeaderTransfer),
+            Err(_) => Err(ServerError::TimeoutLeaderTransfer),
         }
     }
 }

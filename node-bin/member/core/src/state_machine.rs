@@ -30,7 +30,7 @@ use transport_core::{
 use super::{
     bootstrap::v2_data,
     data_fault,
-    error::{MemberError, ProposalResult},
+    error::{ProposalResult, ServerError},
     lease_timers::LeaseTimers,
     peers::{inbound::PeerTransport, received_databases::ReceivedDatabases},
     request::log::ApplyLog,
@@ -44,7 +44,7 @@ pub const FOLLOWUPS_MAX: usize = 1024;
 #[derive(Debug)]
 pub enum Followup {
     /// A follow-up action requested by the store.
-    Duty(SideEffect),
+    SideEffect(SideEffect),
     /// This member was removed from the cluster.
     SelfRemoved,
 }
@@ -63,7 +63,6 @@ pub struct StateMachineOptions {
 }
 
 /// Receives each new entry in log order, for continuous backup. It is called on the apply thread, so it must not block.
-#[doc(hidden)]
 pub trait EntryObserver: Send + Sync {
     /// Called after the store has applied `entry`.
     fn on_applied(&self, entry: &Entry, outcome: &EntryOutcome);
@@ -126,7 +125,6 @@ impl KvStateMachine {
     }
 
     /// Passes every applied entry to `observer`.
-    #[doc(hidden)]
     pub fn with_observer(self, observer: Option<Box<dyn EntryObserver>>) -> KvStateMachine {
         KvStateMachine { observer, ..self }
     }
@@ -264,7 +262,7 @@ impl StateMachine for KvStateMachine {
         if let Some(change) = &applied.leases {
             self.leases.applied(change);
         }
-        match applied.duty {
+        match applied.side_effect {
             None => {}
             // Do this before the entry is reported as applied, which is when the client receives its token.
             Some(
@@ -278,7 +276,7 @@ impl StateMachine for KvStateMachine {
                 {
                     stop_applying(error);
                 }
-                self.enqueue_followup(Followup::Duty(side_effect));
+                self.enqueue_followup(Followup::SideEffect(side_effect));
             }
         }
         self.log.applied(
@@ -288,7 +286,7 @@ impl StateMachine for KvStateMachine {
         );
         Some((
             applied.request_id?,
-            applied.outcome.map_err(MemberError::Apply),
+            applied.outcome.map_err(ServerError::Apply),
         ))
     }
 
@@ -317,8 +315,8 @@ impl StateMachine for KvStateMachine {
             response: match verdict {
                 Ok(_) => Ok(Response::Empty),
                 Err(error) => Err(match error.to_apply_error() {
-                    Some(rejection) => MemberError::Apply(rejection),
-                    None => MemberError::Other(error.to_string()),
+                    Some(rejection) => ServerError::Apply(rejection),
+                    None => ServerError::Other(error.to_string()),
                 }),
             },
         }

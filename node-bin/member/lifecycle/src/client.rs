@@ -38,7 +38,7 @@ use node_member_core::{
         boot::blocking,
         join::{self, RemoteCluster},
     },
-    error::MemberError,
+    error::ServerError,
     peers::{
         endpoints::{CLUSTER_ID, NODE_BIN_PATH},
         peer_client::{HttpGet, PeerClient},
@@ -293,7 +293,7 @@ impl ClusterClient {
                     is_learner: status.is_learner,
                     has_fault: (status.errors.iter()).any(|text| {
                         let is_match =
-                            |fault: &Fault| MemberError::from(*fault).to_string() == *text;
+                            |fault: &Fault| ServerError::from(*fault).to_string() == *text;
                         Fault::ALL.iter().any(is_match)
                     }),
                     database_bytes: status.db_size.try_into().unwrap_or(0),

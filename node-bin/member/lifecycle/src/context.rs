@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use node_config::{Config, healing::HealingConfig};
 use node_member_core::bootstrap::{dropped_members, lost_data};
-use node_telemetry::metrics::{SharedRecorder, chores::HealMetrics};
+use node_telemetry::metrics::{SharedRecorder, upkeep::HealMetrics};
 use parking_lot::Mutex;
 use raft_node::wal::Metadata;
 use transport_core::MemberId;

@@ -33,7 +33,7 @@ pub enum Cause {
     /// There is no WAL.
     Empty,
     /// A file is missing or fails its integrity checks.
-    Damaged,
+    Corrupt,
     /// The cluster relies on entries that this member does not have. This does not trigger self-healing.
     Lost,
     /// The member's hash differs from the majority's. This does not trigger self-healing.

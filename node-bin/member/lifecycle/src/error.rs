@@ -16,7 +16,6 @@ pub enum HealError {
     Tls(#[from] TlsError),
     /// The members cannot be determined from the flags.
     #[error(transparent)]
-    #[doc(hidden)]
     Flags(#[from] BootError),
     /// A file cannot be read or changed.
     #[error("cannot {doing} {} while preparing this member: {source}", path.display())]
@@ -88,7 +87,6 @@ pub enum HealError {
     #[error(
         "--self-heal-cluster-id is {configured}, but the data directory belongs to cluster {stored}; correct one of them"
     )]
-    #[doc(hidden)]
     OtherCluster {
         /// The cluster ID in the flag.
         configured: ClusterId,
@@ -98,14 +96,12 @@ pub enum HealError {
     /// The self-healing record was left behind by another cluster or data directory.
     #[error("{} is the plan of an earlier self-healing, and does not match this data directory or \
         --self-heal-cluster-id; check both, and then delete that file", .0.display())]
-    #[doc(hidden)]
     StaleRecord(PathBuf),
     /// This member ID was removed from the cluster, possibly by self-healing rather than by an operator.
     #[error(
         "member {0} was removed from the cluster, possibly because self-healing replaced it and this is an \
          old volume; check with `etcdctl member list`, and see \"Replace a member\" in the manual"
     )]
-    #[doc(hidden)]
     Superseded(MemberId),
     /// Another member has removed this one without a quorum.
     #[error(
@@ -113,11 +109,9 @@ pub enum HealError {
          loss\" in the manual",
         dropped_members::reason(*.0)
     )]
-    #[doc(hidden)]
     Dropped(MemberId),
     /// The stored peer URLs differ from the advertised ones, and no other member is listed that could confirm them.
     #[error("{0}")]
-    #[doc(hidden)]
     OtherUrls(String),
     /// The data is corrupt, and there is no member to heal from.
     #[error(
@@ -125,10 +119,8 @@ pub enum HealError {
          --data-dir {dir}` to see what can be saved; it changes no files",
         dir = .1.display()
     )]
-    #[doc(hidden)]
     NoOtherCopy(String, PathBuf),
     /// The member's log contradicts the cluster's.
     #[error(transparent)]
-    #[doc(hidden)]
     LostData(LostData),
 }

@@ -23,7 +23,7 @@ pub(super) async fn catch_up(cx: &Context, member: &RunningMember) -> bool {
     let mut stable_since = Instant::now();
     let mut delay = BACKOFF_RANGE.0;
     loop {
-        if member.try_wait_linearizable().await.is_err() {
+        if member.wait_linearizable().await.is_err() {
             stable_since = Instant::now();
         } else if stable_since.elapsed() >= STABLE_PERIOD / speed {
             break;

@@ -10,7 +10,6 @@
 #![forbid(unsafe_code)]
 
 mod client;
-mod compat;
 mod context;
 mod data;
 mod data_dir;
@@ -29,7 +28,6 @@ mod startup;
 mod stored;
 mod view;
 
-pub use self::compat::{Healer, outvoted};
 pub use self::{
     data::{Cause, DataState, Finding},
     error::HealError,

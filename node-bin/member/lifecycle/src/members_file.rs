@@ -34,7 +34,7 @@ use node_member_core::{
     backend::ServerBackend, bootstrap::plan::BootPlan, peer_port::MoreEndpoints,
     peers::endpoints::REPORT_PATH, readiness::ReadinessGate, server::RunningMember,
 };
-use node_telemetry::metrics::{SharedRecorder, chores::MembersFileMetrics};
+use node_telemetry::metrics::{SharedRecorder, upkeep::MembersFileMetrics};
 use parking_lot::Mutex;
 use raft_node::wal::Metadata;
 use tokio::time::sleep;
@@ -185,7 +185,7 @@ impl MembersFile {
         gate: &ReadinessGate,
     ) -> Result<(), HealError> {
         let cx = &self.cx;
-        while !admission::has_published(member) || member.try_wait_linearizable().await.is_err() {
+        while !admission::has_published(member) || member.wait_linearizable().await.is_err() {
             sleep(RETRY_DELAY).await;
         }
         if member.is_learner() {

@@ -8,7 +8,7 @@ use node_member_core::{
     bootstrap::plan::BootPlan, peer_port::MoreEndpoints, readiness::ReadinessGate,
     server::RunningMember,
 };
-use node_telemetry::metrics::{SharedRecorder, chores::HealMetrics};
+use node_telemetry::metrics::{SharedRecorder, upkeep::HealMetrics};
 use raft_node::Fault;
 use tokio::time::sleep;
 use transport_http::net::Connector;
@@ -190,7 +190,7 @@ impl MembershipMode {
         match self {
             MembershipMode::Static => {}
             MembershipMode::SelfHealing(mode) => {
-                node_telemetry::metrics::chores::set_heal_denied(&recorder, false);
+                node_telemetry::metrics::upkeep::set_heal_denied(&recorder, false);
                 mode.complete(member).await?;
                 mode.check_access(member, &recorder).await;
             }

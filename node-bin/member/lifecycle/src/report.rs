@@ -137,7 +137,7 @@ impl Report {
         let status = member.node.status();
         let confirm_leadership = async {
             member.is_leader().then_some(())?;
-            member.try_wait_linearizable().await.ok()?;
+            member.wait_linearizable().await.ok()?;
             Some(member.node.current_progress().await)
         };
         let progress = timeout(config.election_timeout(), confirm_leadership).await;
@@ -155,7 +155,7 @@ impl Report {
             cluster: member.ids.cluster_id.0,
             id: member.id().0,
             leader: status.leader.map(|id| id.0),
-            is_healthy: member.trouble().is_none(),
+            is_healthy: member.fault().is_none(),
             is_admitted: gate.blocked_reason().is_none(),
             is_verified: checks.is_verified,
             membership_index: checks.membership_index(member),

@@ -17,7 +17,7 @@ use std::time::Duration;
 use kvstore::pb::etcdserverpb::MemberPromoteRequest;
 use node_go::duration;
 use node_member_core::{backend::ServerBackend, server::RunningMember};
-use node_telemetry::metrics::{SharedRecorder, chores};
+use node_telemetry::metrics::{SharedRecorder, upkeep};
 use tokio::time::sleep;
 
 pub(super) use self::observer::Observer;
@@ -70,16 +70,16 @@ impl SelfHealing {
             // Without a quorum or a peer, a failure says nothing about the settings.
             let mut peers = member.started_peers();
             peers.retain(|peer| !peer.is_learner && member.is_in_contact_with(peer.id));
-            if peers.is_empty() || member.try_wait_linearizable().await.is_err() {
+            if peers.is_empty() || member.wait_linearizable().await.is_err() {
                 continue;
             }
             let view = client.fetch_view(member.ids.cluster_id, peers).await;
             let Err(error) = client.check_root(&view).await else {
-                return chores::set_heal_denied(recorder, false);
+                return upkeep::set_heal_denied(recorder, false);
             };
             failures += 1;
             if failures == ACCESS_ATTEMPTS {
-                chores::set_heal_denied(recorder, true);
+                upkeep::set_heal_denied(recorder, true);
                 let error = view.error.map_or(error.to_string(), |error| error.message);
                 tracing::warn!(
                     error,

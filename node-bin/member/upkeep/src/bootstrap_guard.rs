@@ -6,8 +6,6 @@
 
 use std::{net::IpAddr, time::Duration};
 
-#[doc(hidden)]
-pub use crate::compat::old_member;
 use node_config::Url;
 use node_member_core::server::RunningMember;
 use raft_node_runtime::bootstrap_guard::{self, Probation};
@@ -19,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const FIRST_REVISION: u8 = 1;
 
 /// If the store has never been written, waits briefly to see whether a member of an older cluster connects. If one does,
-/// this function does not return, and the [watch](wait_for_old_member) causes this member to exit.
+/// this function does not return, and [`watch`] causes this member to exit.
 pub async fn listen(member: &RunningMember) {
     let config = &member.config;
     let is_on_loopback = config.advertise_peer_urls.iter().all(is_on_this_machine);
@@ -32,14 +30,9 @@ pub async fn listen(member: &RunningMember) {
     bootstrap_guard::listen(period, || !is_written(member), || find_unknown_peer(member)).await;
 }
 
-/// Resolves when a member of an older cluster with the same ID connects before the store has been written.
-pub async fn wait_for_old_member(member: &RunningMember) -> MemberId {
-    watch(member, false, false).await
-}
-
-/// Like [`wait_for_old_member`], but also covers the first seconds of a run that `has_bootstrapped` the cluster. A store that
-/// `has_unapplied_requests` in the WAL at startup only looks unwritten.
-#[doc(hidden)]
+/// Resolves when a member of an older cluster with the same ID connects before the store has been written, or in the
+/// first seconds of a run that `has_bootstrapped` the cluster. A store that `has_unapplied_requests` in the WAL at
+/// startup only looks unwritten.
 pub async fn watch(
     member: &RunningMember,
     has_bootstrapped: bool,

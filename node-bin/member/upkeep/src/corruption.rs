@@ -26,7 +26,6 @@ use node_member_core::{
 use tokio::time::{Instant, MissedTickBehavior};
 use transport_core::MemberId;
 
-#[doc(hidden)]
 pub use self::rules::Verification;
 use self::rules::{
     HashComparison, PeerHash, compare_compaction, count_initial_mismatches,
@@ -116,7 +115,6 @@ pub async fn check_at_start(
 }
 
 /// Counts the members that have a different hash at this member's current revision.
-#[doc(hidden)]
 pub async fn count_mismatches(
     client: &PeerClient,
     reader: &Reader,
@@ -144,7 +142,6 @@ pub async fn count_mismatches(
 
 /// Compares a learner's data with the other members'. All of them hash at the same time, so that a compaction is
 /// unlikely to come between them.
-#[doc(hidden)]
 pub async fn verify(member: &RunningMember, timeout: Duration) -> Verification {
     let reader = member.reader.clone();
     let members = member.reader.members();
@@ -200,7 +197,7 @@ async fn compare_now(member: &RunningMember) -> Result<()> {
     let allowance = hashing_time(&member.reader).min(limit);
     let peers = fetch_peer_hashes(member, before.revision, allowance).await;
     // After this read, the store is at least as recent as the other members' hashes.
-    member.try_wait_linearizable().await?;
+    member.wait_linearizable().await?;
     let (after, current) = hash_now(member).await?;
     if let Some(corrupt_id) =
         find_inconsistent_member(member.id(), &before, &after, current, &peers)

@@ -7,7 +7,6 @@
 
 pub mod auto_compaction;
 pub mod bootstrap_guard;
-mod compat;
 pub mod corruption;
 mod disk;
 pub mod election;
@@ -17,5 +16,3 @@ pub mod space;
 pub mod tasks;
 pub mod versions;
 pub mod watchers;
-#[doc(hidden)]
-pub use crate::compat::founder;

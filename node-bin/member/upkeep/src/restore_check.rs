@@ -90,7 +90,7 @@ async fn has_other_data(member: &RunningMember, peer: &Member) -> bool {
 
 /// Waits for a linearizable read. It must not give up, because other empty members that exit may take the quorum with them.
 async fn catch_up(member: &RunningMember) {
-    while let Err(error) = member.try_wait_linearizable().await {
+    while let Err(error) = member.wait_linearizable().await {
         tracing::warn!(%error, "waiting for a quorum in order to compare this member's revision with its peers'");
         tokio::time::sleep(READ_RETRY_DELAY).await;
     }

@@ -22,12 +22,12 @@ use node_config::{AutoCompaction, Config, space::CompactionAtQuota};
 use node_go::duration;
 use node_member_core::{
     backend::ServerBackend,
-    error::{MemberError, RequestError, Result},
+    error::{Result, ServerError},
     server::RunningMember,
 };
 use node_telemetry::metrics::{
     SharedRecorder,
-    chores::{self, SpaceMetrics},
+    upkeep::{self, SpaceMetrics},
 };
 use tokio::{
     sync::oneshot::{self, error::TryRecvError},
@@ -42,8 +42,6 @@ use self::{
     peer_kinds::PeerKinds,
     rules::{Limits, ROUTINE_DEFRAG_DELAY_MAX, Rules, SpaceUsage, Step},
 };
-#[doc(hidden)]
-pub use crate::compat::keep;
 
 /// Interval between checks of the database size.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -96,7 +94,7 @@ pub async fn run(member: Arc<RunningMember>, recorder: SharedRecorder) {
             member.id().0 % ROUTINE_DEFRAG_DELAY_MAX.as_secs(),
         ),
     };
-    chores::set_auto_defrag(&recorder, limits.auto_defrag);
+    upkeep::set_auto_defrag(&recorder, limits.auto_defrag);
     let owner = [member.ids.cluster_id.0, member.id().0];
     let ages_file = AgesFile::new(config.member_dir().join("space.ages"), owner, speed);
     let mut rules = Rules::new(limits);
@@ -252,7 +250,7 @@ impl SpaceTask {
         if is_full {
             self.full_at = Some(Instant::now());
         } else if self.full_at.is_some_and(is_old)
-            && self.member.try_wait_linearizable().await.is_ok()
+            && self.member.wait_linearizable().await.is_ok()
             && !self.alarmed_members().contains(&self.member.id())
         {
             self.full_at = None;
@@ -267,7 +265,7 @@ impl SpaceTask {
             // After a restart, the alarm entry may not have been applied yet.
             true => {
                 is_alarm_active()
-                    || self.member.try_wait_linearizable().await.is_err()
+                    || self.member.wait_linearizable().await.is_err()
                     || is_alarm_active()
             }
         };
@@ -343,14 +341,10 @@ impl SpaceTask {
         );
         let physical = false;
         let request = Request::Compaction(CompactionRequest { revision, physical });
-        match self
-            .member
-            .try_propose_as(Identity::default(), request)
-            .await
-        {
+        match self.member.propose_as(Identity::default(), request).await {
             Ok(_) => self.metrics.compactions.increment(1),
             // Another member compacted first.
-            Err(RequestError::Member(MemberError::Apply(ApplyError::Compacted))) => {}
+            Err(ServerError::Apply(ApplyError::Compacted)) => {}
             Err(error) => return Err(error.into()),
         }
         Ok(())
@@ -358,7 +352,7 @@ impl SpaceTask {
 
     /// Clears a member's NOSPACE alarm. Returns false if the alarm turns out to be gone already, or must stay active.
     async fn disarm(&self, member: MemberId) -> Result<bool> {
-        self.member.try_wait_linearizable().await?;
+        self.member.wait_linearizable().await?;
         if !self.alarmed_members().contains(&member) || self.is_corrupt() {
             return Ok(false);
         }
@@ -367,9 +361,7 @@ impl SpaceTask {
             member_id: member.0,
             alarm: AlarmType::Nospace as i32,
         });
-        self.member
-            .try_propose_as(Identity::default(), request)
-            .await?;
+        self.member.propose_as(Identity::default(), request).await?;
         self.metrics.disarms.increment(1);
         Ok(true)
     }

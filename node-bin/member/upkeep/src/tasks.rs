@@ -19,7 +19,7 @@ use node_member_core::{
         history::{self, Record},
         publish::{self, Encoding},
     },
-    error::{MemberError, RequestError},
+    error::ServerError,
     lease::expiry::{expire_leases, run_lease_clock},
     server::RunningMember,
     state_machine::Followup,
@@ -34,8 +34,6 @@ use super::{
     election::{self, Advance},
     files, versions,
 };
-#[doc(hidden)]
-pub use crate::compat::{Ended, cannot_get_ready};
 
 /// Delay after a failed attempt to publish.
 const PUBLISH_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -92,7 +90,7 @@ async fn complete_restore(member: Arc<RunningMember>) {
         return;
     }
     // The read waits until a leader's first entry is applied.
-    while member.try_wait_linearizable().await.is_err() {
+    while member.wait_linearizable().await.is_err() {
         tokio::time::sleep(PUBLISH_RETRY_DELAY).await;
     }
     let commit = member.reader.start_flush();
@@ -178,11 +176,11 @@ pub async fn wait_until_local_fallback(member: &RunningMember) {
 /// Makes one attempt to publish, and returns whether the cluster has the attributes. Failures are logged, because the member
 /// is not ready until an attempt succeeds.
 async fn publish_once(member: &RunningMember, client_urls: &[String]) -> Result<bool, BootError> {
-    let log_failure = |error: MemberError| {
+    let log_failure = |error: ServerError| {
         tracing::warn!(local_member_id = %member.id(), %error, "failed to publish local member to cluster through raft");
         Ok(false)
     };
-    if let Err(error) = member.try_wait_linearizable().await {
+    if let Err(error) = member.wait_linearizable().await {
         return log_failure(error.into());
     }
     boot::check_owner(&member.config, member.id(), &member.reader.members())?;
@@ -229,9 +227,9 @@ async fn compact_history(member: Arc<RunningMember>) {
             physical: false,
         };
         let proposal = Request::Compaction(request);
-        match member.try_propose_as(Identity::default(), proposal).await {
+        match member.propose_as(Identity::default(), proposal).await {
             // A client may have compacted further in the meantime.
-            Ok(_) | Err(RequestError::Member(MemberError::Apply(ApplyError::Compacted))) => {
+            Ok(_) | Err(ServerError::Apply(ApplyError::Compacted)) => {
                 compactor.compacted(now(), compact_revision);
                 tracing::info!(revision = compact_revision, "completed auto compaction");
             }
@@ -294,7 +292,7 @@ pub async fn follow_up(
                 tokio::time::sleep(REMOVED_GRACE).await;
                 return Some(ShutdownReason::Removed);
             }
-            Followup::Duty(SideEffect::RaiseNoSpace) => {
+            Followup::SideEffect(SideEffect::RaiseNoSpace) => {
                 match member.raise(AlarmType::Nospace, member.id()).await {
                     Ok(_) => {
                         tracing::warn!(local_member_id = %member.id(), "raised the space alarm: the quota is used up")
@@ -302,12 +300,12 @@ pub async fn follow_up(
                     Err(error) => tracing::warn!(%error, "failed to raise the space alarm"),
                 }
             }
-            Followup::Duty(SideEffect::ClusterVersion { previous, current }) => {
+            Followup::SideEffect(SideEffect::ClusterVersion { previous, current }) => {
                 versions::cluster_version_changed(&member, previous, current);
             }
             // Nothing to do here: other tasks learn about compactions from the store, and tokens were updated when the
             // entry was applied.
-            Followup::Duty(
+            Followup::SideEffect(
                 SideEffect::Compacted(_)
                 | SideEffect::RememberToken { .. }
                 | SideEffect::ForgetTokens(_),

@@ -186,10 +186,7 @@ async fn finish_downgrade_if_done(member: &RunningMember, target: Version) {
     if downgrade_is_done(target, all_versions.iter().map(|(_, version)| *version)) {
         tracing::info!(cluster_version = %target, "the cluster has been downgraded");
         let cancel_request = Request::DowngradeInfoSet(DowngradeInfoSetRequest::default());
-        if let Err(error) = member
-            .try_propose_as(Identity::default(), cancel_request)
-            .await
-        {
+        if let Err(error) = member.propose_as(Identity::default(), cancel_request).await {
             tracing::warn!(%error, "failed to cancel downgrade");
         }
         return;

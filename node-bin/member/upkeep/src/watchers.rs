@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use kvstore::{ApplyError, watch::WatchHub};
 use node_admission::offload::Offload;
-use node_member_core::{backend::ServerBackend, error::MemberError};
+use node_member_core::{backend::ServerBackend, error::ServerError};
 use tokio_util::sync::CancellationToken;
 
 /// Serves watchers until `stop` is cancelled. Returns early, with an error, only if the store cannot be read.
@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 pub async fn drive(
     backend: Arc<impl ServerBackend>,
     stop: CancellationToken,
-) -> Option<MemberError> {
+) -> Option<ServerError> {
     let delivery = async {
         tokio::select! {
             error = deliver(&*backend) => error,
@@ -27,7 +27,7 @@ pub async fn drive(
 }
 
 /// Delivers newly published events.
-async fn deliver(backend: &impl ServerBackend) -> MemberError {
+async fn deliver(backend: &impl ServerBackend) -> ServerError {
     let hub = backend.watch_hub();
     loop {
         hub.published().await;
@@ -41,14 +41,14 @@ async fn deliver(backend: &impl ServerBackend) -> MemberError {
     }
 }
 
-fn is_corruption(backend: &impl ServerBackend, error: &MemberError) -> bool {
-    matches!(error, MemberError::Apply(ApplyError::Backend(_)))
+fn is_corruption(backend: &impl ServerBackend, error: &ServerError) -> bool {
+    matches!(error, ServerError::Apply(ApplyError::Backend(_)))
         && backend.reader().has_found_corruption()
 }
 
 /// Delivers one batch of events from memory if possible. Otherwise, delivers all pending events on an offload thread.
 /// Returns whether more events are pending.
-async fn deliver_batch(hub: &WatchHub, offload: &Offload) -> Result<bool, MemberError> {
+async fn deliver_batch(hub: &WatchHub, offload: &Offload) -> Result<bool, ServerError> {
     if let Some(has_more) = hub.try_deliver()? {
         return Ok(has_more);
     }
@@ -63,7 +63,7 @@ async fn deliver_batch(hub: &WatchHub, offload: &Offload) -> Result<bool, Member
 }
 
 /// Delivers history to watchers that are behind.
-async fn catch_up(backend: &impl ServerBackend) -> MemberError {
+async fn catch_up(backend: &impl ServerBackend) -> ServerError {
     let hub = backend.watch_hub();
     let offload = backend.offload();
     loop {

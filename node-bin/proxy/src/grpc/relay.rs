@@ -108,7 +108,7 @@ pub(super) async fn relay(
     }
     let request = namespace.request(&path, request).map_err(to_status)?;
     let permit = match rpc.account.zip(expected_bytes(&path, &request)) {
-        Some((account, bytes)) => Some(account.acquire(Kind::Whole, bytes).await),
+        Some((account, bytes)) => Some(account.acquire(Kind::Retained, bytes).await),
         None => None,
     };
     let permit = permit.transpose().map_err(ServerError::from)?;

@@ -12,7 +12,6 @@ pub fn announce(notes: &[Note], args: &[String]) {
 }
 
 /// Logs warnings about likely mistakes in the configuration file.
-#[doc(hidden)]
 pub fn warn_about_config_file(config: &Config) {
     for problem in &config.file_warnings {
         tracing::warn!(problem, "possible mistake in the configuration file");
@@ -47,7 +46,6 @@ pub fn report(error: &LoadError, notes: &[Note], args: &[String]) -> u8 {
 
 /// Logs one message about the configuration. If etcd has different wording for it, logs etcd's message first and then
 /// node-bin's.
-#[doc(hidden)]
 pub fn log_note(note: &Note) {
     match note {
         Note::VariableUsed { name, value } => tracing::info!(

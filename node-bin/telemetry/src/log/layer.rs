@@ -21,7 +21,6 @@ static EXITING_THREAD: RecursiveRwLock<Option<ThreadId>> = RecursiveRwLock::new(
 
 /// Discards all further lines except this thread's fatal ones. The reason for an exit is then the last line of the log,
 /// even though other threads are still running.
-#[doc(hidden)]
 pub fn mark_exiting() {
     *EXITING_THREAD.write() = Some(thread::current().id());
 }

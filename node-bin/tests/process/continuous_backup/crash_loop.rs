@@ -8,7 +8,6 @@ use crate::member::{MemberProcess, Ports, command};
 #[test]
 fn after_a_crash_loop_the_last_history_alone_holds_every_backed_up_write() {
     let backup = Backup::in_temp_dir();
-    let digests = backup.dir.path().join("data/member/backup.base");
     for run in 0..4 {
         let ports = Ports::free();
         let mut member =
@@ -17,8 +16,6 @@ fn after_a_crash_loop_the_last_history_alone_holds_every_backed_up_write() {
         let member = MemberProcess::start(member, ports);
         member.put(&format!("k{run}"), "v").unwrap();
         wait_until_backed_up(&member);
-        assert!(!digests.exists());
-        fs::write(&digests, "left by 0.1.2").unwrap();
     }
     backup.run("backup verify", "").unwrap();
     backup.run("backup prune", "--keep 0 --yes").unwrap();

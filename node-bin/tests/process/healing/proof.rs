@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use futures_util::FutureExt;
 use kvstore::pb::etcdserverpb::StatusRequest;
-use node_bin::config::Config;
+use node_config::Config;
 use tokio::runtime::Runtime;
 
 use super::*;
@@ -179,7 +179,7 @@ fn start_with_late_files(cluster: &Cluster, restore_files: impl Fn()) {
     };
     let started = tokio::sync::Notify::new();
     let signal = with_deadline(started.notified()).map(|()| "");
-    let run = node_bin::life::live(config, network, signal, |_| {
+    let run = node_bin::process::run(config, network, signal, |_| {
         started.notify_one();
         Box::pin(async {})
     });

@@ -113,15 +113,15 @@ pub fn init_log() -> Result<(), ToolError> {
         format: LogFormat::Console,
         ..LogConfig::default()
     };
-    check_log_init(log::init(&log).map_err(Into::into))
+    check_log_init(log::init(&log))
 }
 
 /// Checks the result of initializing logging. If this tool initialized it, also sends panics to the log.
-pub fn check_log_init(init_result: Result<(), log::QueuedInitError>) -> Result<(), ToolError> {
+pub fn check_log_init(init_result: Result<(), log::InitError>) -> Result<(), ToolError> {
     match init_result {
         Ok(()) => log::log_panics(),
         // The binary that embeds this tool has already initialized logging.
-        Err(log::QueuedInitError::Init(log::InitError::Twice)) => {}
+        Err(log::InitError::Twice) => {}
         Err(error) => return Err(ToolError::Start(error.to_string())),
     }
     Ok(())

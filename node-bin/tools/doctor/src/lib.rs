@@ -25,10 +25,7 @@ use clap::{
     Arg, Args, Command, ValueEnum,
     builder::{PossibleValue, PossibleValuesParser, TypedValueParser},
 };
-use node_checks::{
-    Answer, Cluster, Context, Level, Restart, check_ids, may_restart_in, run_checks_with_context,
-    text,
-};
+use node_checks::{Cluster, Level, Restart, Verdict, check_ids, examine, may_restart, text};
 use node_cli::{
     ToolError,
     client::{ClientError, Connection},
@@ -210,26 +207,20 @@ impl Doctor {
         let observer =
             Observer::find_members(&self.connection, metrics_urls, self.options.cluster).await?;
         let Some(name_or_id) = &self.options.restart else {
-            let (cluster, context) = observer.sample_cluster(sample, hash).await;
-            return Ok(self.findings(&cluster, &context, &observer.unused_url_reasons));
+            let cluster = observer.sample_cluster(sample, hash).await;
+            return Ok(self.findings(&cluster, &observer.unused_url_reasons));
         };
         if let Some(reason) = observer.unlisted_reason {
-            let verdict = Answer::Unknown;
-            return Ok(restart_diagnosis(
-                name_or_id,
-                Restart {
-                    answer: verdict,
-                    why: reason,
-                },
-            ));
+            let verdict = Verdict::Unknown;
+            return Ok(restart_diagnosis(name_or_id, Restart { verdict, reason }));
         }
         Ok(match observer.resolve_member_id(name_or_id) {
             Ok(id) => {
-                let (cluster, context) = observer.sample_cluster(sample, false).await;
+                let cluster = observer.sample_cluster(sample, false).await;
                 let member = cluster.members.iter().find(|member| member.id == id);
                 // The lookup always succeeds, because the ID came from the same member list.
                 let member = member.cloned().unwrap_or_default();
-                restart_diagnosis(&member.name, may_restart_in(&cluster, &context, &member))
+                restart_diagnosis(&member.name, may_restart(&cluster, &member))
             }
             Err(reason) => self.error_diagnosis(INVALID_ARGUMENT, &reason),
         })
@@ -253,7 +244,7 @@ impl Doctor {
     /// Builds the diagnosis for a failed run. Its JSON has the usual fields, so that scripts can still parse it.
     fn error_diagnosis(&self, status: u8, reason: &str) -> Diagnosis {
         let mut json = match &self.options.restart {
-            Some(member) => json!({ "member": member, "answer": Answer::Unknown, "why": reason }),
+            Some(member) => json!({ "member": member, "answer": Verdict::Unknown, "why": reason }),
             None => {
                 json!({ "verdict": "unknown", "members": [], "unlisted": reason, "findings": [], "not_possible": [] })
             }
@@ -264,7 +255,7 @@ impl Doctor {
     }
 
     /// Runs the checks. `unused` explains why some of the specified URLs did not reach a member.
-    fn findings(&self, cluster: &Cluster, context: &Context, unused: &[String]) -> Diagnosis {
+    fn findings(&self, cluster: &Cluster, unused: &[String]) -> Diagnosis {
         let Options {
             only,
             skip,
@@ -274,7 +265,7 @@ impl Doctor {
         } = &self.options;
         let contains_id =
             |ids: &[Ids], id: &str| ids.iter().flatten().any(|listed_id| listed_id == id);
-        let report = run_checks_with_context(cluster, context, |id| {
+        let report = examine(cluster, |id| {
             // This check compares the hashes.
             (self.options.hash && id == "corrupt")
                 || ((only.is_empty() || contains_id(only, id)) && !contains_id(skip, id))
@@ -313,17 +304,17 @@ impl Doctor {
 }
 
 fn restart_diagnosis(name: &str, restart: Restart) -> Diagnosis {
-    let (summary, status) = match restart.answer {
-        Answer::Yes => (format!("Yes, {name} can be stopped now."), 0),
-        Answer::No => (format!("No, do not stop {name} now."), PROBLEMS),
-        Answer::Unknown => (
+    let (summary, status) = match restart.verdict {
+        Verdict::Yes => (format!("Yes, {name} can be stopped now."), 0),
+        Verdict::No => (format!("No, do not stop {name} now."), PROBLEMS),
+        Verdict::Unknown => (
             format!("It is unknown whether {name} can be stopped now."),
             UNKNOWN,
         ),
     };
     Diagnosis {
-        text: format!("{summary} {}", restart.why),
-        json: json!({ "member": name, "answer": restart.answer, "why": restart.why }),
+        text: format!("{summary} {}", restart.reason),
+        json: json!({ "member": name, "answer": restart.verdict, "why": restart.reason }),
         status,
     }
 }

@@ -18,7 +18,7 @@ use kvstore::pb::etcdserverpb::{
     self as pb, HashKvRequest, MemberListRequest, StatusRequest, StatusResponse,
 };
 use node_checks::{
-    Alarm, Cluster, Context, Details, Hash, Member, Reading,
+    Alarm, Cluster, Hash, Member, Reading,
     text::{NAME_CHARS_MAX, list, printable},
 };
 use node_cli::client::Connection;
@@ -102,11 +102,7 @@ impl Observer<'_> {
     }
 
     /// Samples all members twice, `sample` apart. If `with_hashes` is set, also requests the hashes of their data.
-    pub(super) async fn sample_cluster(
-        &self,
-        sample: Duration,
-        with_hashes: bool,
-    ) -> (Cluster, Context) {
+    pub(super) async fn sample_cluster(&self, sample: Duration, with_hashes: bool) -> Cluster {
         let observe_all = || join_all(self.targets.iter().map(|target| self.observe(target)));
         let before = observe_all().await;
         sleep(sample).await;
@@ -129,30 +125,16 @@ impl Observer<'_> {
         let members = observations.map(|((target, before), now)| {
             self.build_member(target, before.ok(), now, hashes.next())
         });
-        let (members, details): (Vec<_>, Vec<_>) = join_all(members).await.into_iter().unzip();
-        let ids = members.iter().map(|member| member.id.clone());
-        let context = Context {
-            members: ids.zip(details).collect(),
+        let members = join_all(members).await;
+        let mut cluster = Cluster {
             certificates: self.local_certificates().await,
             at: unix_time(),
-            stranger_revisions: self.foreign_revisions().await,
+            foreign_endpoints: join_all(self.foreign_endpoints.iter().map(foreign_revision)).await,
+            unlisted: self.unlisted_reason.clone(),
+            ..Cluster::new(members)
         };
-        let mut cluster = Cluster::new(members);
-        cluster.strangers = (self.foreign_endpoints.iter())
-            .map(|route| route.url.to_string())
-            .collect();
-        cluster.unlisted = self.unlisted_reason.clone();
-        context.classify_unreachable(&mut cluster);
-        (cluster, context)
-    }
-
-    async fn foreign_revisions(&self) -> BTreeMap<String, f64> {
-        let revision = async |route: &Route| {
-            let header = route.client.call(StatusRequest {}).await.ok()?.header?;
-            Some((route.url.to_string(), header.revision as f64))
-        };
-        let revisions = join_all(self.foreign_endpoints.iter().map(revision)).await;
-        revisions.into_iter().flatten().collect()
+        cluster.classify_unreachable();
+        cluster
     }
 
     /// Requests each member's hash at a revision.
@@ -181,12 +163,12 @@ impl Observer<'_> {
         before: Option<Observation<'_>>,
         now: Result<Observation<'_>, String>,
         hash: Option<Result<Hash, String>>,
-    ) -> (Member, Details) {
+    ) -> Member {
         let listed = &target.member;
         let observation = now.as_ref().ok();
         let route = observation.and_then(|observation| Some(observation.status.as_ref().ok()?.0));
-        let reports_certificates =
-            observation.is_some_and(|observation| observation.scrape.extras.has_certificates());
+        let reports_certificates = observation
+            .is_some_and(|observation| !observation.scrape.reading.certificates.is_empty());
         let (list, (presented_certificates, is_complete), is_open) = tokio::join!(
             async { route?.client.call(MEMBER_LIST_REQUEST).await.ok() },
             self.presented_certificates(
@@ -206,32 +188,23 @@ impl Observer<'_> {
             is_learner: listed.is_learner,
             is_unstarted: listed.name.is_empty() && listed.client_urls.is_empty(),
             listed: list.map(|list| ids(list.members)),
-            // This value only indicates that the certificates were collected. Their validity periods are stored
-            // separately, in the member's `Details`.
-            certificate_left: (is_complete || reports_certificates).then_some(f64::INFINITY),
+            presented_certificates,
+            has_all_certificates: is_complete || reports_certificates,
             is_open,
             hash,
             ..Member::default()
         };
-        let mut details = Details {
-            presented_certificates,
-            ..Details::default()
-        };
         match now {
-            Err(message) => member.silent = Some(message),
+            Err(message) => member.unreachable = Some(message),
             Ok(now) => {
-                member.unread = now.scrape_error;
+                member.scrape_error = now.scrape_error;
                 member.no_status = now.status.err();
                 member.clock_ahead = now.scrape.clock_ahead;
                 member.now = Some(now.scrape.reading);
-                details.now = now.scrape.extras;
-                if let Some(Observation { scrape, .. }) = before {
-                    member.before = Some(scrape.reading);
-                    details.before = scrape.extras;
-                }
+                member.before = before.map(|before| before.scrape.reading);
             }
         }
-        (member, details)
+        member
     }
 
     /// Samples a member over the first route that works. If none does, falls back to its metrics URL.
@@ -334,6 +307,16 @@ impl Observer<'_> {
         };
         Some(Observation::without_status(message, scrape))
     }
+}
+
+/// Returns the URL of a server of another cluster, and its revision if it reports one.
+async fn foreign_revision(route: &Route) -> (String, Option<f64>) {
+    let status = route.client.call(StatusRequest {}).await;
+    let header = status.ok().and_then(|status| status.header);
+    (
+        route.url.to_string(),
+        header.map(|header| header.revision as f64),
+    )
 }
 
 impl Observation<'_> {

@@ -77,7 +77,7 @@ pub(super) fn render(
     );
     let mut reasons: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for check in &report.not_possible {
-        reasons.entry(&check.why).or_default().push(check.id);
+        reasons.entry(&check.reason).or_default().push(check.id);
     }
     for (reason, ids) in reasons {
         add_lines(&mut text, "", &format!("{reason} [{}]", ids.join(", ")));
@@ -87,7 +87,7 @@ pub(super) fn render(
         Some(format!(
             "{part}{}: {}",
             member.name,
-            member.unread.as_ref()?
+            member.scrape_error.as_ref()?
         ))
     });
     let scrape_errors: Vec<String> = scrape_errors.collect();

@@ -8,7 +8,7 @@ mod directories;
 mod members;
 mod persistent_state;
 mod pitfalls;
-mod release_compat;
+mod released_data;
 mod slow;
 mod snapshots;
 mod sockets;

@@ -3,7 +3,7 @@
 mod api;
 mod corruption;
 mod crash;
-mod etcd_compat;
+mod etcd_files;
 mod model;
 mod reader;
 mod salvage;

@@ -13,7 +13,7 @@ use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use transport_core::raftpb::Entry;
 
 use crate::{
-    etcd_compat::{ETCD_WAL, first_segment},
+    etcd_files::{ETCD_WAL, first_segment},
     support::{METADATA, dir, entry, options, snapshot, state, wal_path},
 };
 

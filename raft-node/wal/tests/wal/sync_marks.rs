@@ -10,7 +10,7 @@ use raft_node_wal::{
 };
 
 use crate::{
-    etcd_compat::{ETCD_WAL, first_segment},
+    etcd_files::{ETCD_WAL, first_segment},
     support::{create, dir, entries, entry, file_names, memory_disk, open, state, wal_path},
 };
 

@@ -9,8 +9,6 @@ use std::{
     time::Duration,
 };
 
-use domain::resolv::stub::conf::{ResolvConf, ServerConf, Transport};
-
 use crate::system_files::{self, parse_address};
 
 const PORT: u16 = 53;
@@ -131,26 +129,6 @@ fn parse_number(text: &str) -> usize {
     digits.fold(0, |number, digit| {
         (number * 10 + digit as usize).min(NUMBER_MAX)
     })
-}
-
-/// The system's settings for the `domain` crate's resolver, which earlier releases exposed. Blocks.
-pub fn system_settings() -> ResolvConf {
-    let settings = Settings::system();
-    let mut converted = ResolvConf::new();
-    let server = |address| ServerConf::new(address, Transport::UdpTcp);
-    converted.servers = settings.servers.into_iter().map(server).collect();
-    let options = &mut converted.options;
-    for domain in settings.search.iter().flat_map(|domain| domain.parse()) {
-        options.search.push(domain);
-    }
-    options.search.push_root();
-    options.ndots = settings.ndots;
-    options.timeout = settings.timeout;
-    options.attempts = settings.attempts;
-    options.rotate = settings.rotate;
-    options.use_vc = settings.tcp_only;
-    converted.finalize();
-    converted
 }
 
 #[cfg(test)]

@@ -26,8 +26,6 @@ mod authorities;
 mod auto;
 mod certificate;
 mod chain;
-#[cfg(feature = "reverse-dns")]
-mod compat;
 mod connection;
 mod constraints;
 mod crl;
@@ -56,9 +54,6 @@ mod validity;
 mod verify;
 
 // Hidden because this module exposes a type from a dependency.
-#[cfg(feature = "reverse-dns")]
-#[doc(hidden)]
-pub use self::compat::resolv_conf;
 // For the server and its tools only.
 #[doc(hidden)]
 pub use self::validity::ValidityPeriod;

@@ -1,6 +1,6 @@
 //! The parsers of the members file, and of what members report about themselves.
 
-use node_checks::{ExtraMetrics, Reading};
+use node_checks::Reading;
 use node_config::cluster::InitialCluster;
 use node_lifecycle::fuzzing::{canonical_list, canonical_report};
 
@@ -28,12 +28,11 @@ pub fn peer_report(data: &[u8]) {
 /// A `/metrics` response, as `doctor` and the console read it. The reading must be bounded and safe to print.
 pub fn metrics(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
-    let _ = ExtraMetrics::from_metrics(&text);
     let Some(reading) = Reading::from_metrics(&text, 0.0) else {
         return;
     };
     assert!(reading.links.len() <= ENTRIES_MAX && reading.alarms.len() <= ENTRIES_MAX);
-    let labels = [&reading.id, &reading.version, &reading.trouble];
+    let labels = [&reading.id, &reading.version, &reading.fault];
     for label in labels.into_iter().flatten().chain(reading.links.keys()) {
         assert!(!label.contains(char::is_control), "{label:?}");
     }

@@ -4,7 +4,7 @@ use kvstore::{
     ApplyError,
     pb::etcdserverpb::{AlarmRequest, AuthRoleGetRequest, alarm_request::AlarmAction},
 };
-use node_bin::grpc::error::ServerError;
+use node_api::grpc::error::ServerError;
 
 use super::{CheckResult, report_violation};
 use crate::{

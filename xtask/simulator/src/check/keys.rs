@@ -13,7 +13,7 @@ use kvstore::{
         mvccpb::KeyValue,
     },
 };
-use node_bin::grpc::error::ServerError;
+use node_api::grpc::error::ServerError;
 
 use super::{CheckResult, report_violation};
 use crate::{

@@ -10,7 +10,7 @@ use kvstore::{
         TxnRequest,
     },
 };
-use node_bin::grpc::error::ServerError;
+use node_api::grpc::error::ServerError;
 use raft_node_replica::{Error, ErrorKind, ShutdownReason};
 
 use super::{CheckResult, report_violation};

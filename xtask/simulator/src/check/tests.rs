@@ -12,7 +12,7 @@ use kvstore::{
         mvccpb::{Event, KeyValue},
     },
 };
-use node_bin::grpc::error::ServerError;
+use node_api::grpc::error::ServerError;
 use testkit::request;
 
 use super::*;

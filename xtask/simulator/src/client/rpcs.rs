@@ -5,7 +5,7 @@ use kvstore::{
     methods::Method,
     pb::etcdserverpb::{SnapshotRequest, SnapshotResponse},
 };
-use node_bin::grpc::{
+use node_api::grpc::{
     error::{Result, ServerError},
     health::{HealthCheckRequest, HealthCheckResponse, ServingStatus},
 };

@@ -1,6 +1,6 @@
 //! The command-line flags used on a machine.
 
-use node_bin::config::cluster::InitialCluster;
+use node_config::cluster::InitialCluster;
 
 use super::Machine;
 use crate::{

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use node_bin::start::SHUTDOWN_TIMEOUT;
+use node_embed::internal::SHUTDOWN_TIMEOUT;
 use raft_node_replica::{
     Application, Error, Fault, Health, OnDisk, Replica, ShutdownReason, StartError, Token,
 };

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use kvstore::pb::etcdserverpb::StatusRequest;
-use node_bin::grpc::error::ServerError::NotSupportedForLearner;
+use node_api::grpc::error::ServerError::NotSupportedForLearner;
 use tokio::time::{sleep, timeout};
 
 use super::{Operator, RETRY_DELAY, loss::corrupt_files};

@@ -14,7 +14,7 @@ use kvstore::{
         },
     },
 };
-use node_bin::grpc::error::{Result, ServerError};
+use node_api::grpc::error::{Result, ServerError};
 use rand::RngExt;
 use testkit::request;
 

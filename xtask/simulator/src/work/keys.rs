@@ -7,7 +7,7 @@ use kvstore::pb::etcdserverpb::{
     AuthenticateRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest,
     compare::{CompareResult, TargetUnion},
 };
-use node_bin::grpc::error::Result;
+use node_api::grpc::error::Result;
 use rand::RngExt;
 use testkit::request;
 

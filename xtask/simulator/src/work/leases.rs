@@ -11,7 +11,7 @@ use kvstore::{
         v3lockpb::{LockRequest, LockResponse, UnlockRequest},
     },
 };
-use node_bin::grpc::error::Result;
+use node_api::grpc::error::Result;
 use rand::RngExt;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;

@@ -7,7 +7,7 @@ use kvstore::{
     methods::Method,
     pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, RangeRequest},
 };
-use node_bin::grpc::error::{Result, ServerError};
+use node_api::grpc::error::{Result, ServerError};
 use testkit::request;
 use tokio::time::sleep;
 

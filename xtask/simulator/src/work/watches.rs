@@ -7,7 +7,7 @@ use kvstore::{
     ApplyError,
     pb::etcdserverpb::{WatchCreateRequest, WatchResponse},
 };
-use node_bin::grpc::error::{Result, ServerError};
+use node_api::grpc::error::{Result, ServerError};
 use prost::Message;
 use rand::RngExt;
 use testkit::request;

@@ -73,7 +73,7 @@ pub(crate) async fn coalesced(
     chunks: ChunkedResponse,
     account: &Account,
 ) -> Result<Response<Body>, ServerError> {
-    let mut permit = account.charge(Kind::Whole, 0);
+    let mut permit = account.charge(Kind::Retained, 0);
     let mut reserve = |json: &mut Vec<u8>, capacity: usize| {
         let has_capacity = account.can_spare(capacity - json.capacity());
         if has_capacity {
@@ -208,7 +208,7 @@ impl Lines {
         }
         // A line holds an entire revision, which can take milliseconds to convert. With hundreds of watchers, doing
         // that here would delay everything else on this thread, including probes.
-        let _permit = self.account.charge(Kind::Answer, size);
+        let _permit = self.account.charge(Kind::Response, size);
         self.converters.run(convert).await?.map(Some)
     }
 }
@@ -328,8 +328,8 @@ mod tests {
         let first = body.frame().await.unwrap().unwrap();
         assert_eq!(first.into_data().unwrap(), expected[0]);
         assert!(body.frame().now_or_never().is_none());
-        assert!(!account.is_quiet(Kind::Answer));
+        assert!(!account.is_quiet(Kind::Response));
         assert_eq!(frames(Response::new(body)).await, expected[1..]);
-        assert!(account.is_quiet(Kind::Answer));
+        assert!(account.is_quiet(Kind::Response));
     }
 }

@@ -86,7 +86,7 @@ async fn a_large_response_is_one_chunk_unless_the_budget_is_low() {
     let permit = server
         .in_flight
         .local_account()
-        .charge(Kind::Whole, 2 << 20);
+        .charge(Kind::Retained, 2 << 20);
     let chunked = range_chunks(&server, "bA==").await;
     assert!(chunked.len() > 1);
     assert!(chunked.concat() == joined[0]);

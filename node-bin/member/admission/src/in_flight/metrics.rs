@@ -29,12 +29,10 @@ pub(super) fn register_kind(recorder: &SharedRecorder, kind: Kind) -> KindMetric
     let name = match kind {
         Kind::Arrived => "arrived",
         Kind::Request => "request",
-        Kind::Whole => "whole",
+        Kind::Retained => "whole",
         Kind::Proposal => "proposal",
         Kind::UrgentProposal => "urgent_proposal",
-        #[expect(deprecated, reason = "its metrics stay")]
-        Kind::HeadStart => "head_start",
-        Kind::Answer => "answer",
+        Kind::Response => "answer",
         Kind::Read => "read",
         Kind::Scan => "scan",
     };

@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use node_member_error::{MemberError, Result};
+use node_member_error::{Result, ServerError};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::oneshot,
@@ -372,7 +372,7 @@ impl Future for Acquire {
             State::Queued(queued) => ready!(queued.poll(cx)),
         };
         self.0 = State::Granted(None);
-        Poll::Ready(permit.ok_or(MemberError::TooManyRequests))
+        Poll::Ready(permit.ok_or(ServerError::TooManyRequests))
     }
 }
 

@@ -22,7 +22,6 @@ pub(super) type BlocksOthers = dyn Fn() -> bool + Send + Sync;
 impl Account {
     /// Includes a request that holds memory outside the budget in stall detection, until `blocks_others` is dropped.
     /// The request cannot detect a stall itself, because it is not polled while its client is not reading.
-    #[doc(hidden)]
     pub fn add_holder(&self, blocks_others: &Arc<impl Fn() -> bool + Send + Sync + 'static>) {
         let mut holders = self.0.holders.lock();
         if holders.len() == holders.capacity() {
@@ -44,7 +43,6 @@ impl Account {
 /// same connection.
 #[derive(Default)]
 #[non_exhaustive]
-#[doc(hidden)]
 pub struct TransferProgress {
     /// Bytes of large requests received so far.
     pub received: AtomicU64,

@@ -3,7 +3,7 @@
 use std::{future::poll_fn, pin::pin, sync::atomic::AtomicBool};
 
 use futures_util::FutureExt;
-use node_member_error::MemberError;
+use node_member_error::ServerError;
 use proptest::prelude::*;
 use tokio::{
     task::JoinSet,
@@ -32,11 +32,11 @@ fn try_get_permit(acquire: &mut Acquire) -> Option<Permit> {
 #[tokio::test]
 async fn one_client_cannot_hold_the_entire_memory_budget() {
     let [greedy, other] = accounts();
-    let mut held: Vec<_> = std::iter::from_fn(|| greedy.try_acquire(Kind::Answer, MIB)).collect();
+    let mut held: Vec<_> = std::iter::from_fn(|| greedy.try_acquire(Kind::Response, MIB)).collect();
     assert_eq!(held.len(), 8);
-    let mut next = greedy.acquire(Kind::Answer, MIB);
+    let mut next = greedy.acquire(Kind::Response, MIB);
     assert!(try_get_permit(&mut next).is_none());
-    assert!(other.try_acquire(Kind::Answer, MIB).is_some());
+    assert!(other.try_acquire(Kind::Response, MIB).is_some());
     held.pop();
     assert!(try_get_permit(&mut next).is_some());
 }
@@ -44,9 +44,9 @@ async fn one_client_cannot_hold_the_entire_memory_budget() {
 #[tokio::test]
 async fn requests_keep_a_memory_reserve_and_can_use_memory_released_by_responses() {
     let [large, other, light] = accounts();
-    let huge = large.try_acquire(Kind::Answer, 100 * MIB).unwrap();
-    let _small = light.try_acquire(Kind::Answer, QUIET_BYTES - 1).unwrap();
-    assert!(light.try_acquire(Kind::Answer, 1).is_none());
+    let huge = large.try_acquire(Kind::Response, 100 * MIB).unwrap();
+    let _small = light.try_acquire(Kind::Response, QUIET_BYTES - 1).unwrap();
+    assert!(light.try_acquire(Kind::Response, 1).is_none());
     let _reserve = other.try_acquire(Kind::Request, MIB).unwrap();
     let mut waiting = other.acquire(Kind::Request, MIB);
     assert!(try_get_permit(&mut waiting).is_none());
@@ -56,12 +56,12 @@ async fn requests_keep_a_memory_reserve_and_can_use_memory_released_by_responses
 
 #[tokio::test(start_paused = true)]
 async fn a_waiter_times_out_only_if_its_queue_makes_no_progress() {
-    let queue_timeout = InFlightOptions::default().patience;
+    let queue_timeout = InFlightOptions::default().wait_timeout;
     let [client] = accounts();
     let write = |client: Account| async move {
         let _permit = client.acquire_proposal_permit(MIB, false).await?;
         sleep(queue_timeout / 2).await;
-        Ok::<_, MemberError>(())
+        Ok::<_, ServerError>(())
     };
     let writes = JoinSet::from_iter((0..20).map(|_| write(client.clone())));
     assert!(writes.join_all().await.iter().all(Result::is_ok));
@@ -70,7 +70,7 @@ async fn a_waiter_times_out_only_if_its_queue_makes_no_progress() {
     let started = Instant::now();
     assert_eq!(
         write(client.clone()).await,
-        Err(MemberError::TooManyRequests)
+        Err(ServerError::TooManyRequests)
     );
     assert_eq!(started.elapsed(), queue_timeout);
     assert!(!client.semaphore(Kind::Proposal).has_waiters());
@@ -124,7 +124,7 @@ async fn urgent_proposals_and_small_ones_from_idle_clients_bypass_the_in_flight_
 async fn a_client_stalls_only_if_it_makes_no_progress_while_others_wait() {
     let stall_timeout = InFlightOptions::default().stall;
     let [holder, other] = accounts();
-    let _full_budget = holder.charge(Kind::Answer, BUDGET);
+    let _full_budget = holder.charge(Kind::Response, BUDGET);
     let mut stall = Stall::default();
     let mut stalls_within = async |duration, progress: &dyn Fn() -> Option<u64>| {
         let stalled = pin!(poll_fn(|cx| stall.poll(&holder, progress(), cx)));
@@ -132,7 +132,7 @@ async fn a_client_stalls_only_if_it_makes_no_progress_while_others_wait() {
     };
     assert!(!stalls_within(10 * stall_timeout, &|| Some(1)).await);
     assert!(!stalls_within(stall_timeout, &|| None).await);
-    let _waiting = other.acquire(Kind::Answer, MIB);
+    let _waiting = other.acquire(Kind::Response, MIB);
     let started = Instant::now();
     assert!(
         !stalls_within(10 * stall_timeout, &|| Some(
@@ -191,8 +191,8 @@ fn load_shedding_rejects_heavy_clients_first_and_urgent_requests_last() {
 #[tokio::test]
 async fn unread_responses_block_proposals_once_the_headroom_is_used_up() {
     let [slow_reader, writer] = accounts();
-    let mut unread = slow_reader.charge(Kind::Answer, 9 * MIB);
-    assert!(slow_reader.is_full(Kind::Answer) && slow_reader.may_respond());
+    let mut unread = slow_reader.charge(Kind::Response, 9 * MIB);
+    assert!(slow_reader.is_full(Kind::Response) && slow_reader.may_respond());
     unread.resize(10 * MIB);
     assert!(
         writer
@@ -216,15 +216,15 @@ async fn unread_responses_block_proposals_once_the_headroom_is_used_up() {
 #[tokio::test(start_paused = true)]
 async fn all_blocked_writes_resume_when_their_client_reads_again() {
     let [client] = accounts();
-    let unread = client.charge(Kind::Answer, BUDGET);
+    let unread = client.charge(Kind::Response, BUDGET);
     let write =
         |client: Account| async move { client.acquire_proposal_permit(1, false).await.map(drop) };
     let writes = JoinSet::from_iter((0..3000).map(|_| write(client.clone())));
     sleep(Duration::from_secs(1)).await;
-    let shortages = client.semaphore(Kind::Answer).shortages();
+    let shortages = client.semaphore(Kind::Response).shortages();
     drop(unread);
     assert!(writes.join_all().await.iter().all(Result::is_ok));
-    assert_eq!(client.semaphore(Kind::Answer).shortages(), shortages);
+    assert_eq!(client.semaphore(Kind::Response).shortages(), shortages);
 }
 
 proptest! {

@@ -135,19 +135,9 @@ pub async fn blocking<T: Send + 'static>(
     Ok(tokio::task::spawn_blocking(work).await?)
 }
 
-/// Determines this member's identity and opens or creates its log.
+/// Determines this member's identity and opens its log, or creates one according to `plan`. With a `check`, a bootstrap
+/// waits for a majority of the initial members.
 pub async fn boot(
-    config: &Config,
-    options: &DurableLogOptions,
-    peers: &PeerClient,
-) -> Result<Boot, BootError> {
-    boot_with(config, &BootPlan::from_config(config), options, peers, None).await
-}
-
-/// Like [`boot`], but follows `plan` if there is no WAL. With a `check`, a bootstrap waits for a majority of the initial
-/// members.
-#[doc(hidden)]
-pub async fn boot_with(
     config: &Config,
     plan: &BootPlan,
     options: &DurableLogOptions,
@@ -317,7 +307,6 @@ async fn listed_members(config: &Config) -> Result<InitialCluster, BootError> {
 }
 
 /// Returns the cluster's initial members, from the flags, the SRV records or the discovery service.
-#[doc(hidden)]
 pub async fn resolve_initial_cluster(config: &Config) -> Result<InitialCluster, BootError> {
     let mut initial_cluster = listed_members(config).await?;
     if config.initial_cluster_state == ClusterState::New {

@@ -22,8 +22,6 @@ use transport_core::{
 use transport_http::SnapDir;
 
 use super::plan::BootPlan;
-#[doc(hidden)]
-pub use crate::compat::unrelated;
 
 /// Builds the error for a WAL that does not match the database.
 pub fn mismatch_error(config: &Config, reason: String) -> DurableLogError {
@@ -33,14 +31,8 @@ pub fn mismatch_error(config: &Config, reason: String) -> DurableLogError {
     }
 }
 
-/// Returns the database's applied index if it is beyond the end of a newly bootstrapped log. Such a log has one entry
-/// per member, as does the log of a restored database.
-pub fn beyond_new_log(config: &Config) -> Result<Option<u64>, OpenError> {
-    index_beyond_planned_log(config, &BootPlan::from_config(config))
-}
-
-/// Like [`beyond_new_log`], for the log that `plan` would create.
-#[doc(hidden)]
+/// Returns the database's applied index if it is beyond the end of the log that `plan` would create. A newly
+/// bootstrapped log has one entry per member, as does the log of a restored database.
 pub fn index_beyond_planned_log(
     config: &Config,
     plan: &BootPlan,
@@ -198,7 +190,6 @@ fn wal_marker_path(wal_dir: &Path) -> PathBuf {
 /// Records in a marker file whether the WAL is inside the member directory. A failure, such as a full disk, does not
 /// prevent startup. The only consequence of a missing marker is that a missing WAL is not treated as proof of data
 /// loss.
-#[doc(hidden)]
 pub fn record_wal_location(config: &Config) {
     let default_wal_dir = config.member_dir().join("wal");
     let path = wal_marker_path(&default_wal_dir);
@@ -225,7 +216,6 @@ pub fn record_wal_location(config: &Config) {
 
 /// Whether the member last ran with its WAL in `wal_dir`, on the same volume as the database. If not, a missing WAL may
 /// still be intact elsewhere: `--wal-dir` may be omitted or wrong, or the WAL's volume may not be mounted yet.
-#[doc(hidden)]
 pub fn had_wal_in(wal_dir: &Path) -> bool {
     wal_marker_path(wal_dir).exists()
 }

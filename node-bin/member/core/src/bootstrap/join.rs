@@ -15,8 +15,6 @@ use kvstore::{
 use transport_core::{ClusterId, MemberId};
 
 use super::cluster_version::{self, Incompatible};
-#[doc(hidden)]
-pub use crate::compat::{BOOTSTRAP_TIME, MEMBERS_TIME};
 use crate::peers::{endpoints::CLUSTER_ID, peer_client::HttpGet, versions::Versions};
 
 /// Timeout for the request that lists the members of a running cluster.
@@ -110,7 +108,6 @@ pub async fn remote_cluster(
 }
 
 /// Fetches the cluster as described by the member at `url`, without logging failures.
-#[doc(hidden)]
 pub async fn fetch_cluster(
     peers: &impl HttpGet,
     url: &str,

@@ -3,8 +3,6 @@
 
 use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
-#[doc(hidden)]
-pub use crate::compat::has_founded_alone;
 use node_config::Config;
 use raft_node::{DurableLog, disk::RealDisk};
 use raft_node_runtime::marker::{Marker, MarkerKind};
@@ -16,7 +14,6 @@ const MARKER_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Introduces advice in a marker file. It is stored if a later start could not derive it.
 const NEXT_STEP_PREFIX: &str = "\nNext step: ";
 /// File name prefix of the snapshot `rescued-SECONDS.db`, which a member saves if its database is deleted while it runs.
-#[doc(hidden)]
 pub const RESCUED_PREFIX: &str = "rescued-";
 
 /// Whether the WAL shows that its member bootstrapped the cluster alone and never added another member. Returns false
@@ -27,7 +24,6 @@ pub fn has_bootstrapped_alone(log: &DurableLog) -> bool {
 
 /// Returns the path of a rescued snapshot in the data directory, or of the file left by a failed attempt to save one.
 /// Either proves that a member has lost its files.
-#[doc(hidden)]
 pub fn rescued_snapshot(config: &Config) -> Option<PathBuf> {
     let mut entries = fs::read_dir(&config.data_dir).ok()?.flatten();
     let snapshot = entries.find(|entry| {
@@ -95,14 +91,12 @@ pub fn record(config: &Config, id: MemberId, reason: String) -> LostData {
 }
 
 /// Like [`record`], but does not block, and gives up on a disk that hangs.
-#[doc(hidden)]
 pub async fn fence(config: &Arc<Config>, id: MemberId, reason: String) -> LostData {
     write_with_timeout(config.clone(), id, reason.clone()).await;
     LostData::new(config, id, reason)
 }
 
 /// Like [`fence`], for a member that has just been restored from a snapshot. Its volume is the right one.
-#[doc(hidden)]
 pub async fn fence_restored(config: &Arc<Config>, id: MemberId, reason: String) -> LostData {
     let step = format!(
         "to return to the snapshot, stop all members, move the contents of {} to a safe place, and restore this member \
@@ -162,7 +156,6 @@ fn write(config: &Config, id: MemberId, text: &str) {
 }
 
 /// Whether the marker file exists.
-#[doc(hidden)]
 pub fn has_marker(config: &Config, id: MemberId) -> bool {
     marker(config, id).exists().unwrap_or(false)
 }

@@ -1,9 +1,7 @@
 //! The outcome of the startup decision, which tells startup where a member's first WAL comes from.
 
 use kvstore::membership::Member;
-use node_config::{Config, healing::FirstStart};
 use raft_node::wal::Metadata;
-use transport_core::MemberId;
 
 /// How a member gets its identity and its WAL. An existing WAL with entries is used under every plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,25 +21,4 @@ pub enum BootPlan {
     },
     /// Join a cluster under these IDs, without initial entries. The members are the peers to connect to.
     Join(Metadata, Vec<Member>),
-}
-
-impl BootPlan {
-    /// Returns the plan that a configuration implies by itself.
-    pub fn from_config(config: &Config) -> BootPlan {
-        match config
-            .healing
-            .as_ref()
-            .map(|healing| (&healing.first_start, healing.joins_as))
-        {
-            None | Some((FirstStart::FromFlags, _)) => BootPlan::FromFlags,
-            Some((FirstStart::Join(cluster_id, members), Some(id))) => {
-                let ids = Metadata {
-                    node_id: MemberId(id),
-                    cluster_id: *cluster_id,
-                };
-                BootPlan::Join(ids, members.clone())
-            }
-            Some(_) => BootPlan::Restart,
-        }
-    }
 }

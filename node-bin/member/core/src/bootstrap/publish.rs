@@ -4,8 +4,6 @@
 //! These entries have two encodings, and each encoding crashes some etcd versions. Invariant: no entry is proposed that
 //! would crash a member whose version is known, or one that has this member's announced version.
 
-#[doc(hidden)]
-pub use crate::compat::{Form, form_by_cluster};
 use bytes::Bytes;
 use kvstore::{
     Request,
@@ -52,7 +50,6 @@ pub fn encoding_for_cluster(cluster_version: Option<Version>) -> Option<Encoding
 
 /// Chooses an encoding that crashes none of the members whose versions are `known`. Where that leaves a choice and the
 /// cluster version is undecided, the member does what the etcd version that it has `announced` does.
-#[doc(hidden)]
 pub fn choose_encoding(
     cluster_version: Option<Version>,
     known: &[Version],

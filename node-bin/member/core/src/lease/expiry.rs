@@ -7,8 +7,6 @@ use futures_util::{StreamExt, stream};
 use kvstore::lease::SCAN_INTERVAL;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-#[doc(hidden)]
-pub use crate::compat::end_leases;
 use crate::server::RunningMember;
 
 /// Maximum number of concurrent revocations (etcd: `maxPendingRevokes`).
@@ -29,7 +27,6 @@ pub async fn expire_leases(member: Arc<RunningMember>) {
 
 /// Periodically confirms this member's leadership with a quorum. The clock for lease expiry pauses without such
 /// confirmations.
-#[doc(hidden)]
 pub async fn run_lease_clock(member: Arc<RunningMember>) {
     let max_age = member.config.election_timeout() / 5;
     loop {

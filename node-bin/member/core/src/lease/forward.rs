@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{
     backend::LeaseBackend,
-    error::{MemberError, RequestError, Result},
+    error::{Result, ServerError},
     peers::lease::{self, LeaderLeases},
     server::RunningMember,
 };
@@ -31,7 +31,7 @@ impl LeaseBackend for RunningMember {
                 let url = url + lease::RENEW_PATH;
                 let body = lease::renewal_request(id);
                 let response = self.post_to_leader(url, body, timeout).await?;
-                lease::try_parse_renewal_response(id, &response)
+                lease::parse_renewal_response(id, &response)
             },
         )
         .await
@@ -47,7 +47,7 @@ impl LeaseBackend for RunningMember {
                 let url = url + lease::TIME_TO_LIVE_PATH;
                 let body = lease::time_to_live_request(request);
                 let response = self.post_to_leader(url, body, timeout).await?;
-                lease::try_parse_time_to_live_response(request.id, &response)
+                lease::parse_time_to_live_response(request.id, &response)
             },
         )
         .await
@@ -76,11 +76,11 @@ impl RunningMember {
         url: String,
         body: Bytes,
         timeout: Duration,
-    ) -> Result<Response<Bytes>, RequestError> {
+    ) -> Result<Response<Bytes>> {
         let response = self
             .peers
             .send(Request::post(url), body, timeout, RESPONSE_MAX);
-        response.await.map_err(RequestError::NoResponse)
+        response.await.map_err(ServerError::NoResponse)
     }
 
     /// Asks the leader, which may be this member, until it responds or the request times out. When the leader changes,
@@ -92,14 +92,14 @@ impl RunningMember {
     ) -> Result<T>
     where
         H: Future<Output = Result<T>>,
-        R: Future<Output = Result<T, RequestError>>,
+        R: Future<Output = Result<T>>,
     {
         let deadline = Instant::now() + self.config.request_timeout();
         let mut leadership = self.node.leadership();
         let attempts = async {
             loop {
                 let leader_state = leadership.wait_for(|state| state.leader.is_some()).await;
-                let leader = leader_state.map_err(|_| MemberError::Stopped)?.leader;
+                let leader = leader_state.map_err(|_| ServerError::Stopped)?.leader;
                 let outcome = async {
                     match leader.and_then(|leader| self.reader.member(leader)) {
                         Some(remote) if remote.id != self.id() => {
@@ -114,7 +114,7 @@ impl RunningMember {
                     _ = leadership.wait_for(|state| state.leader != leader) => continue,
                 };
                 match outcome {
-                    Err(MemberError::NotLeader | MemberError::TimeoutWaitAppliedIndex) => {
+                    Err(ServerError::NotLeader | ServerError::TimeoutWaitAppliedIndex) => {
                         sleep(RETRY_DELAY).await
                     }
                     outcome => return outcome,
@@ -123,8 +123,8 @@ impl RunningMember {
         };
         match timeout_at(deadline, attempts).await {
             Ok(outcome) => outcome,
-            Err(_) if self.node.status().leader.is_none() => Err(MemberError::NoLeader),
-            Err(_) => Err(MemberError::Timeout),
+            Err(_) if self.node.status().leader.is_none() => Err(ServerError::NoLeader),
+            Err(_) => Err(ServerError::Timeout),
         }
     }
 }
@@ -136,17 +136,17 @@ async fn try_each<T, R>(
     send: impl Fn(String, Duration) -> R,
 ) -> Result<T>
 where
-    R: Future<Output = Result<T, RequestError>>,
+    R: Future<Output = Result<T>>,
 {
     for url in urls {
         let remaining = deadline.saturating_duration_since(Instant::now());
         match send(url.clone(), remaining).await {
-            Err(RequestError::Member(MemberError::TimeoutWaitAppliedIndex)) => {}
-            Err(RequestError::NoResponse(error)) => {
+            Err(ServerError::TimeoutWaitAppliedIndex) => {}
+            Err(ServerError::NoResponse(error)) => {
                 tracing::debug!(url, error, "the leader did not respond to a lease request");
             }
             outcome => return Ok(outcome?),
         }
     }
-    Err(MemberError::NotLeader)
+    Err(ServerError::NotLeader)
 }

@@ -21,7 +21,7 @@ use kvstore::{
 use tokio::time::timeout;
 
 use crate::{
-    error::{MemberError, Result},
+    error::{Result, ServerError},
     peers::lease::LeaderLeases,
     server::RunningMember,
 };
@@ -51,7 +51,7 @@ impl LeaderLeases for RunningMember {
                     self.metrics.leases_renewed.increment(1);
                     return Ok(ttl_s);
                 }
-                Renewal::NotPrimary => return Err(MemberError::NotLeader),
+                Renewal::NotPrimary => return Err(ServerError::NotLeader),
                 // A new leader may have granted the lease.
                 Renewal::Unknown if !is_freshly_confirmed => {
                     self.confirm_leadership_within(Duration::ZERO).await?;
@@ -97,7 +97,7 @@ impl LeaderLeases for RunningMember {
         let keys = if keys { table.keys(id) } else { Vec::new() };
         drop(table);
         // The timers are gone when this member has lost leadership.
-        let remaining = self.leases.remaining(id).ok_or(MemberError::NotLeader)?;
+        let remaining = self.leases.remaining(id).ok_or(ServerError::NotLeader)?;
         Ok(LeaseTimeToLiveResponse {
             header: None,
             id,
@@ -123,11 +123,11 @@ impl RunningMember {
             status.leader == Some(self.id()) && status.term == term
         };
         let term = self.leases.term().filter(|term| is_leader_in(*term));
-        let term = term.ok_or(MemberError::NotLeader)?;
+        let term = term.ok_or(ServerError::NotLeader)?;
         if !self.leases.is_confirmed(max_age) {
             let started = Instant::now();
             if self.node.confirm_leader().await.is_err() || !is_leader_in(term) {
-                return Err(MemberError::NotLeader);
+                return Err(ServerError::NotLeader);
             }
             self.leases.confirm(term, started);
         }
@@ -149,9 +149,9 @@ impl RunningMember {
         tokio::select! {
             applied = timeout(self.config.request_timeout(), applied) => match applied {
                 Ok(Ok(())) => Ok(()),
-                _ => Err(MemberError::TimeoutWaitAppliedIndex),
+                _ => Err(ServerError::TimeoutWaitAppliedIndex),
             },
-            _ = leadership.wait_for(|state| state.leader != Some(self.id())) => Err(MemberError::NotLeader),
+            _ = leadership.wait_for(|state| state.leader != Some(self.id())) => Err(ServerError::NotLeader),
         }
     }
 
@@ -160,7 +160,7 @@ impl RunningMember {
         let revocation = Request::LeaseRevoke(LeaseRevokeRequest { id });
         match self.propose_as_leader(revocation, term).await {
             Ok(()) => self.metrics.leases_expired.increment(1),
-            Err(MemberError::Apply(ApplyError::LeaseNotFound)) => {}
+            Err(ServerError::Apply(ApplyError::LeaseNotFound)) => {}
             Err(error) => return Err(error),
         }
         Ok(())
@@ -196,7 +196,7 @@ impl RunningMember {
 }
 
 /// Maps a failed proposal to an error that makes the caller retry with the current leader.
-fn retry_later(error: MemberError) -> MemberError {
+fn retry_later(error: ServerError) -> ServerError {
     tracing::debug!(%error, "lease proposal failed; the client's request is retried");
-    MemberError::NotLeader
+    ServerError::NotLeader
 }

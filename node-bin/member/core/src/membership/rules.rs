@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use transport_core::MemberId;
 
-use crate::error::{MemberError, Result};
+use crate::error::{Result, ServerError};
 
 /// How long a connection must have been up to count as healthy (etcd: etcdserver/server.go, `HealthInterval`).
 pub(crate) const HEALTHY_AFTER: Duration = Duration::from_secs(5);
@@ -44,11 +44,11 @@ pub(crate) fn check_can_add(voters: &[Voter], learner: bool) -> Result<()> {
     // A single-member cluster may always grow, which is needed to rebuild a cluster from one member.
     let is_single_member = members == 1 && started == 1;
     if !learner && !is_single_member && started < quorum(members + 1) {
-        return Err(MemberError::NotEnoughStartedMembers);
+        return Err(ServerError::NotEnoughStartedMembers);
     }
     let healthy = voters.iter().filter(|voter| voter.is_healthy()).count();
     if members != 1 && healthy < quorum(members + 1) {
-        return Err(MemberError::Unhealthy);
+        return Err(ServerError::Unhealthy);
     }
     Ok(())
 }
@@ -59,7 +59,7 @@ pub(crate) fn check_can_add(voters: &[Voter], learner: bool) -> Result<()> {
 /// that proposed the removal would not learn why it failed.
 pub(crate) fn check_voter_remains(voters: &[Voter], id: MemberId) -> Result<()> {
     match voters {
-        [last] if last.id == id => Err(MemberError::NotEnoughStartedMembers),
+        [last] if last.id == id => Err(ServerError::NotEnoughStartedMembers),
         _ => Ok(()),
     }
 }
@@ -77,7 +77,7 @@ pub(crate) fn check_can_remove(
     }
     let rest = || voters.iter().filter(|voter| voter.id != id);
     if rest().filter(|voter| voter.started).count() < quorum(rest().count()) {
-        return Err(MemberError::NotEnoughStartedMembers);
+        return Err(ServerError::NotEnoughStartedMembers);
     }
     let target = voters.iter().find(|voter| voter.id == id);
     if id != local_id && target.is_none_or(|voter| voter.connected.is_none()) {
@@ -85,7 +85,7 @@ pub(crate) fn check_can_remove(
     }
     let healthy = voters.iter().filter(|voter| voter.is_healthy()).count();
     if healthy.saturating_sub(1) < quorum(voters.len().saturating_sub(1)) {
-        return Err(MemberError::Unhealthy);
+        return Err(ServerError::Unhealthy);
     }
     Ok(())
 }
@@ -95,7 +95,7 @@ pub(crate) fn check_can_promote(voters: &[Voter]) -> Result<()> {
     // The learner counts as a started member.
     let started = 1 + voters.iter().filter(|voter| voter.started).count();
     if started < quorum(voters.len() + 1) {
-        Err(MemberError::NotEnoughStartedMembers)
+        Err(ServerError::NotEnoughStartedMembers)
     } else {
         Ok(())
     }
@@ -113,10 +113,10 @@ pub fn check_learner_ready(
         found.map(|(_, matched)| *matched)
     };
     // If `progress` has no match index for this member, it is not the leader or has only just been elected.
-    let leader = matched(local_id).ok_or(MemberError::NotLeader)?;
+    let leader = matched(local_id).ok_or(ServerError::NotLeader)?;
     match matched(learner) {
         Some(learner) if learner as f64 >= READY_RATIO * leader as f64 => Ok(()),
-        _ => Err(MemberError::LearnerNotReady),
+        _ => Err(ServerError::LearnerNotReady),
     }
 }
 
@@ -138,8 +138,8 @@ mod tests {
 
     #[test]
     fn the_quorum_check_for_member_add_counts_the_new_member_as_down() {
-        let not_enough_started = Err(MemberError::NotEnoughStartedMembers);
-        let unhealthy = Err(MemberError::Unhealthy);
+        let not_enough_started = Err(ServerError::NotEnoughStartedMembers);
+        let unhealthy = Err(ServerError::Unhealthy);
         let cases = [
             (voters(&[(true, LONG_CONNECTED)]), false, Ok(())),
             (
@@ -209,8 +209,8 @@ mod tests {
     #[test]
     fn member_removal_is_rejected_if_it_would_break_quorum() {
         let local_id = MemberId(1);
-        let not_enough_started = Err(MemberError::NotEnoughStartedMembers);
-        let unhealthy = Err(MemberError::Unhealthy);
+        let not_enough_started = Err(ServerError::NotEnoughStartedMembers);
+        let unhealthy = Err(ServerError::Unhealthy);
         let three = voters(&[
             (true, LONG_CONNECTED),
             (true, LONG_CONNECTED),
@@ -256,7 +256,7 @@ mod tests {
 
     #[test]
     fn the_last_voter_is_not_removed() {
-        let rejected = Err(MemberError::NotEnoughStartedMembers);
+        let rejected = Err(ServerError::NotEnoughStartedMembers);
         assert_eq!(
             check_voter_remains(&voters(&[(true, LONG_CONNECTED)]), MemberId(1)),
             rejected
@@ -282,7 +282,7 @@ mod tests {
                 (false, None),
                 (false, None)
             ])),
-            Err(MemberError::NotEnoughStartedMembers)
+            Err(ServerError::NotEnoughStartedMembers)
         );
     }
 
@@ -299,10 +299,10 @@ mod tests {
         };
         assert_eq!(ready(&[(1, 100), (4, 90)]), Ok(()));
         assert_eq!(ready(&[(1, 0), (4, 0)]), Ok(()));
-        let not_ready = Err(MemberError::LearnerNotReady);
+        let not_ready = Err(ServerError::LearnerNotReady);
         assert_eq!(ready(&[(1, 100), (4, 89)]), not_ready);
         assert_eq!(ready(&[(1, 100), (2, 100)]), not_ready);
-        assert_eq!(ready(&[]), Err(MemberError::NotLeader));
-        assert_eq!(ready(&[(4, 100)]), Err(MemberError::NotLeader));
+        assert_eq!(ready(&[]), Err(ServerError::NotLeader));
+        assert_eq!(ready(&[(4, 100)]), Err(ServerError::NotLeader));
     }
 }

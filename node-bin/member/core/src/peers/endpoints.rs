@@ -19,19 +19,15 @@ use super::{
     lease::{self, BODY_MAX, LeaderLeases},
     versions::Versions,
 };
-use crate::error::{MemberError, RequestError, Result};
-
-pub use crate::compat::read_promotion;
+use crate::error::{Result, ServerError};
 
 /// The header that carries the cluster ID.
 pub const CLUSTER_ID: &str = "x-etcd-cluster-id";
 
 const PROMOTE_PATH: &str = "/members/promote/";
 /// A path that only node-bin members serve.
-#[doc(hidden)]
 pub const NODE_BIN_PATH: &str = "/node-bin";
 /// The path of the report for `--members-file`. It is followed by the ID of the member that asks.
-#[doc(hidden)]
 pub const REPORT_PATH: &str = "/node-bin/members-file/";
 /// The path at which a member asks whether it was removed without a quorum. It is followed by that member's ID.
 pub(crate) const DROPPED_PATH: &str = "/node-bin/dropped/";
@@ -44,24 +40,24 @@ const GET_PATHS: [&str; 5] = [
 ];
 
 /// The promotion errors that are passed between members, each with its HTTP status and etcd's message.
-static PROMOTION_ERRORS: [(MemberError, StatusCode, &str); 4] = [
+static PROMOTION_ERRORS: [(ServerError, StatusCode, &str); 4] = [
     (
-        MemberError::Apply(ApplyError::MemberNotFound),
+        ServerError::Apply(ApplyError::MemberNotFound),
         StatusCode::NOT_FOUND,
         "membership: ID not found",
     ),
     (
-        MemberError::Timeout,
+        ServerError::Timeout,
         StatusCode::REQUEST_TIMEOUT,
         "etcdserver: request timed out",
     ),
     (
-        MemberError::LearnerNotReady,
+        ServerError::LearnerNotReady,
         StatusCode::PRECONDITION_FAILED,
         "etcdserver: can only promote a learner member which is in sync with leader",
     ),
     (
-        MemberError::Apply(ApplyError::MemberNotLearner),
+        ServerError::Apply(ApplyError::MemberNotLearner),
         StatusCode::PRECONDITION_FAILED,
         "membership: can only promote a learner member",
     ),
@@ -176,13 +172,10 @@ async fn promote<S: PeerState>(state: &S, member: &str, headers: &HeaderMap) -> 
 }
 
 /// Parses the leader's response to a forwarded promotion.
-pub(crate) fn try_parse_promotion_response(
-    status: StatusCode,
-    body: &[u8],
-) -> Result<Vec<Member>, RequestError> {
+pub(crate) fn parse_promotion_response(status: StatusCode, body: &[u8]) -> Result<Vec<Member>> {
     if status == StatusCode::OK {
         return json::parse_members(body)
-            .map_err(|error| RequestError::NoResponse(error.to_string()));
+            .map_err(|error| ServerError::NoResponse(error.to_string()));
     }
     let text = String::from_utf8_lossy(body);
     let known = PROMOTION_ERRORS.iter().find(|(_, known, known_text)| {
@@ -191,7 +184,7 @@ pub(crate) fn try_parse_promotion_response(
     });
     Err(match known {
         Some((error, ..)) => error.clone().into(),
-        None => RequestError::NoResponse(format!("member promote: unknown error({text})")),
+        None => ServerError::NoResponse(format!("member promote: unknown error({text})")),
     })
 }
 
@@ -278,17 +271,13 @@ mod tests {
             false
         }
 
-        async fn promote(
-            &self,
-            id: MemberId,
-            token: Option<&[u8]>,
-        ) -> Result<Vec<Member>, MemberError> {
+        async fn promote(&self, id: MemberId, token: Option<&[u8]>) -> Result<Vec<Member>> {
             match id.0 {
                 1 if token == Some(b"token") => Ok(vec![sample_member()]),
                 2 => Err(ApplyError::MemberNotLearner.into()),
-                3 => Err(MemberError::LearnerNotReady),
-                4 => Err(MemberError::Timeout),
-                5 => Err(MemberError::Other("etcdserver: unhealthy cluster".into())),
+                3 => Err(ServerError::LearnerNotReady),
+                4 => Err(ServerError::Timeout),
+                5 => Err(ServerError::Other("etcdserver: unhealthy cluster".into())),
                 _ => Err(ApplyError::MemberNotFound.into()),
             }
         }
@@ -307,15 +296,15 @@ mod tests {
     }
 
     impl LeaderLeases for FakeMember {
-        async fn renew_here(&self, _: i64) -> Result<i64, MemberError> {
-            Err(MemberError::NotLeader)
+        async fn renew_here(&self, _: i64) -> Result<i64> {
+            Err(ServerError::NotLeader)
         }
 
         async fn time_to_live_here(
             &self,
             _: LeaseTimeToLiveRequest,
         ) -> Result<LeaseTimeToLiveResponse> {
-            Err(MemberError::NotLeader)
+            Err(ServerError::NotLeader)
         }
     }
 
@@ -458,29 +447,25 @@ mod tests {
     }
 
     #[test]
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "also covers the released wrapper"
-    )]
     fn forwarded_promotion_responses_are_parsed() {
         let read = |status: u16, body: &str| {
-            read_promotion(StatusCode::from_u16(status).unwrap(), body.as_bytes())
+            parse_promotion_response(StatusCode::from_u16(status).unwrap(), body.as_bytes())
         };
         assert_eq!(
             read(200, "[{\"id\":1,\"peerURLs\":null}]").map(|members| members.len()),
             Ok(1)
         );
         assert_eq!(read(404, "x"), Err(ApplyError::MemberNotFound.into()));
-        assert_eq!(read(408, "x"), Err(MemberError::Timeout));
+        assert_eq!(read(408, "x"), Err(ServerError::Timeout));
         assert_eq!(
             read(412, "membership: can only promote a learner member\n"),
             Err(ApplyError::MemberNotLearner.into())
         );
         let lagging =
             "etcdserver: can only promote a learner member which is in sync with leader\n";
-        assert_eq!(read(412, lagging), Err(MemberError::LearnerNotReady));
-        assert_matches!(read(412, "x"), Err(MemberError::Other(_)));
-        assert_matches!(read(500, "x"), Err(MemberError::Other(_)));
+        assert_eq!(read(412, lagging), Err(ServerError::LearnerNotReady));
+        assert_matches!(read(412, "x"), Err(ServerError::Other(_)));
+        assert_matches!(read(500, "x"), Err(ServerError::Other(_)));
     }
 
     #[tokio::test]

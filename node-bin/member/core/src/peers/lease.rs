@@ -22,11 +22,7 @@ use kvstore::{
 use node_go::http::{BoxError, build_response, error, method_not_allowed};
 use prost::Message;
 
-use crate::error::{MemberError, RequestError, Result};
-
-#[doc(hidden)]
-pub use crate::compat::{RENEWALS, TIMES_TO_LIVE};
-pub use crate::compat::{read_renewal, read_time_to_live};
+use crate::error::{Result, ServerError};
 
 /// Maximum size of a request body on the peer port, in bytes.
 pub(super) const BODY_MAX: usize = 64 * 1024;
@@ -77,10 +73,10 @@ where
     };
     match outcome {
         Some(Ok(message)) => build_response(StatusCode::OK, PROTOBUF, message),
-        Some(Err(MemberError::Apply(ApplyError::LeaseNotFound))) => {
+        Some(Err(ServerError::Apply(ApplyError::LeaseNotFound))) => {
             error(StatusCode::NOT_FOUND, "lease not found")
         }
-        Some(Err(MemberError::TimeoutWaitAppliedIndex)) => error(
+        Some(Err(ServerError::TimeoutWaitAppliedIndex)) => error(
             StatusCode::REQUEST_TIMEOUT,
             "waiting for node to catch up its applied index has timed out",
         ),
@@ -118,10 +114,7 @@ pub fn renewal_request(id: i64) -> Bytes {
 }
 
 /// Parses the response to [`renewal_request`]: the time to live in seconds.
-pub(crate) fn try_parse_renewal_response(
-    id: i64,
-    response: &Response<Bytes>,
-) -> Result<i64, RequestError> {
+pub(crate) fn parse_renewal_response(id: i64, response: &Response<Bytes>) -> Result<i64> {
     let renewal = LeaseKeepAliveResponse::decode(success_body(response)?).map_err(malformed)?;
     check_lease_id(id, renewal.id)?;
     Ok(renewal.ttl)
@@ -138,24 +131,24 @@ pub fn time_to_live_request(request: LeaseTimeToLiveRequest) -> Bytes {
 }
 
 /// Parses the response to [`time_to_live_request`].
-pub(crate) fn try_parse_time_to_live_response(
+pub(crate) fn parse_time_to_live_response(
     id: i64,
     response: &Response<Bytes>,
-) -> Result<LeaseTimeToLiveResponse, RequestError> {
+) -> Result<LeaseTimeToLiveResponse> {
     let response = LeaseInternalResponse::decode(success_body(response)?).map_err(malformed)?;
     let ttl_response = response.lease_time_to_live_response.unwrap_or_default();
     check_lease_id(id, ttl_response.id)?;
     Ok(ttl_response)
 }
 
-fn success_body(response: &Response<Bytes>) -> Result<Bytes, RequestError> {
+fn success_body(response: &Response<Bytes>) -> Result<Bytes> {
     match response.status() {
         StatusCode::OK => Ok(response.body().clone()),
         StatusCode::NOT_FOUND => Err(ApplyError::LeaseNotFound.into()),
-        StatusCode::REQUEST_TIMEOUT => Err(MemberError::TimeoutWaitAppliedIndex.into()),
+        StatusCode::REQUEST_TIMEOUT => Err(ServerError::TimeoutWaitAppliedIndex.into()),
         status => {
             let text = String::from_utf8_lossy(response.body());
-            Err(RequestError::NoResponse(format!(
+            Err(ServerError::NoResponse(format!(
                 "{status}: {}",
                 text.trim()
             )))
@@ -163,16 +156,16 @@ fn success_body(response: &Response<Bytes>) -> Result<Bytes, RequestError> {
     }
 }
 
-fn malformed(error: prost::DecodeError) -> RequestError {
-    RequestError::NoResponse(format!("malformed response: {error}"))
+fn malformed(error: prost::DecodeError) -> ServerError {
+    ServerError::NoResponse(format!("malformed response: {error}"))
 }
 
-fn check_lease_id(requested: i64, received: i64) -> Result<(), RequestError> {
+fn check_lease_id(requested: i64, received: i64) -> Result<()> {
     if requested == received {
         return Ok(());
     }
     let text = format!("the response is about lease {received:x}, not {requested:x}");
-    Err(RequestError::NoResponse(text))
+    Err(ServerError::NoResponse(text))
 }
 
 #[cfg(test)]
@@ -189,20 +182,20 @@ mod tests {
     use super::*;
 
     /// A leader with the lease [`ID`], or one that fails with this error.
-    struct Leader(Option<MemberError>);
+    struct Leader(Option<ServerError>);
 
     impl Leader {
-        fn look_up(&self, id: i64) -> Result<(), MemberError> {
+        fn look_up(&self, id: i64) -> Result<()> {
             match &self.0 {
                 Some(error) => Err(error.clone()),
                 None if id == ID => Ok(()),
-                None => Err(MemberError::Apply(ApplyError::LeaseNotFound)),
+                None => Err(ServerError::Apply(ApplyError::LeaseNotFound)),
             }
         }
     }
 
     impl LeaderLeases for Leader {
-        async fn renew_here(&self, id: i64) -> Result<i64, MemberError> {
+        async fn renew_here(&self, id: i64) -> Result<i64> {
             self.look_up(id).map(|()| 600)
         }
 
@@ -247,14 +240,14 @@ mod tests {
     async fn error_statuses_match_etcd() {
         let cases = [
             (
-                MemberError::Apply(ApplyError::LeaseNotFound),
+                ServerError::Apply(ApplyError::LeaseNotFound),
                 404,
                 404,
                 "lease not found\n",
             ),
-            (MemberError::NotLeader, 400, 500, "not a primary lessor\n"),
+            (ServerError::NotLeader, 400, 500, "not a primary lessor\n"),
             (
-                MemberError::TimeoutWaitAppliedIndex,
+                ServerError::TimeoutWaitAppliedIndex,
                 408,
                 408,
                 "waiting for node to catch up its applied index has timed out\n",
@@ -303,25 +296,28 @@ mod tests {
 
     #[test]
     fn responses_from_an_etcd_leader_are_parsed() {
-        assert_eq!(read_renewal(ID, &response(200, RENEW_RESPONSE)), Ok(600));
+        assert_eq!(
+            parse_renewal_response(ID, &response(200, RENEW_RESPONSE)),
+            Ok(600)
+        );
         let expected = LeaseTimeToLiveResponse {
             header: Some(ResponseHeader::default()),
             ..ttl_response(vec!["hk".into()])
         };
         assert_eq!(
-            read_time_to_live(ID, &response(200, TTL_RESPONSE)),
+            parse_time_to_live_response(ID, &response(200, TTL_RESPONSE)),
             Ok(expected)
         );
     }
 
     #[test]
     fn only_status_404_means_lease_not_found() {
-        let read = |status, body| read_renewal(ID, &response(status, body));
+        let read = |status, body| parse_renewal_response(ID, &response(status, body));
         assert_eq!(
             read(404, b"lease not found\n"),
-            Err(MemberError::Apply(ApplyError::LeaseNotFound))
+            Err(ServerError::Apply(ApplyError::LeaseNotFound))
         );
-        assert_eq!(read(408, b""), Err(MemberError::TimeoutWaitAppliedIndex));
+        assert_eq!(read(408, b""), Err(ServerError::TimeoutWaitAppliedIndex));
         for (status, body) in [
             (400, &b"not a primary lessor\n"[..]),
             (500, b""),
@@ -329,7 +325,7 @@ mod tests {
             (200, b"\xff"),
         ] {
             let outcome = read(status, body);
-            assert_matches!(outcome, Err(MemberError::Other(_)), "{status} {body:?}");
+            assert_matches!(outcome, Err(ServerError::Other(_)), "{status} {body:?}");
         }
     }
 }

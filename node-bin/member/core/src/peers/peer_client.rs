@@ -11,10 +11,10 @@ use transport_core::{ClusterId, MemberId};
 use transport_http::client::Client;
 
 use super::{
-    endpoints::{CLUSTER_ID, try_parse_promotion_response},
+    endpoints::{CLUSTER_ID, parse_promotion_response},
     hash::{HashError, HashKv},
 };
-use crate::error::{RequestError, Result};
+use crate::error::{Result, ServerError};
 
 /// Maximum size of a response body, in bytes. The member list takes a few hundred bytes per member.
 const RESPONSE_MAX: usize = 1 << 20;
@@ -29,7 +29,6 @@ pub trait HttpGet {
     ) -> impl Future<Output = Result<Response<Bytes>, String>> + Send;
 
     /// Returns a member's peer URLs in the order in which to try them, starting with the one that last worked.
-    #[doc(hidden)]
     fn by_preference<'a>(&self, urls: &'a [String]) -> Vec<&'a String> {
         urls.iter().collect()
     }
@@ -49,7 +48,6 @@ impl PeerClient {
     }
 
     /// Returns a member's peer URLs in the order in which to try them, starting with the one that last worked.
-    #[doc(hidden)]
     pub fn by_preference<'a>(&self, urls: &'a [String]) -> Vec<&'a String> {
         self.client.by_preference(urls)
     }
@@ -100,9 +98,9 @@ impl PeerClient {
         }
         let response = self.send(request, "", timeout, RESPONSE_MAX).await;
         let outcome = response
-            .map_err(RequestError::NoResponse)
-            .and_then(|response| try_parse_promotion_response(response.status(), response.body()));
-        if let Err(RequestError::NoResponse(error)) = outcome {
+            .map_err(ServerError::NoResponse)
+            .and_then(|response| parse_promotion_response(response.status(), response.body()));
+        if let Err(ServerError::NoResponse(error)) = outcome {
             tracing::warn!(
                 url,
                 error,

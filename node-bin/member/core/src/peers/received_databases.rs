@@ -21,7 +21,6 @@ use transport_http::SnapDir;
 use crate::data_fault;
 
 /// The error that prevents a database from being installed, along with the kind of corruption, if that was the cause.
-#[doc(hidden)]
 pub type InstallFailure = (SnapshotError, Option<Corruption>);
 
 /// The received databases in the snapshot directory.
@@ -71,12 +70,6 @@ impl ReceivedDatabases {
     ///
     /// If the process stopped before verification completed, the database is verified now. A file that fails at this
     /// point is kept, because there is no other copy.
-    pub fn to_install(&self, snapshot: &Snapshot) -> Result<PathBuf, SnapshotError> {
-        self.locate_verified(snapshot).map_err(|(error, _)| error)
-    }
-
-    /// Like [`to_install`](Self::to_install), but also classifies the failure.
-    #[doc(hidden)]
     pub fn locate_verified(&self, snapshot: &Snapshot) -> Result<PathBuf, InstallFailure> {
         let path = self.path(snapshot_index(snapshot));
         if !path.try_exists().unwrap_or(true) {
@@ -230,7 +223,13 @@ mod tests {
         // The file is not read again.
         let path = databases.path(300);
         fs::write(&path, "something else").expect("write");
-        assert_eq!(databases.to_install(&snapshot).expect("install"), path);
+        assert_eq!(
+            databases
+                .locate_verified(&snapshot)
+                .map_err(|(error, _)| error)
+                .expect("install"),
+            path
+        );
     }
 
     #[test]
@@ -259,7 +258,10 @@ mod tests {
         let path = databases.path(5);
         let intact = fs::read(&path).expect("read");
         fs::write(&path, &intact[..intact.len() / 2]).expect("write");
-        databases.to_install(&snapshot).expect_err("damaged");
+        databases
+            .locate_verified(&snapshot)
+            .map_err(|(error, _)| error)
+            .expect_err("damaged");
         assert!(path.exists(), "it is all there is");
         databases.check(&snapshot, 0).expect_err("damaged");
         assert!(!path.exists());

@@ -4,7 +4,7 @@
 
 use kvstore::Request;
 
-use crate::error::{MemberError, Result};
+use crate::error::{Result, ServerError};
 
 /// Maximum number of committed but unapplied entries. If it is exceeded, proposals are rejected.
 pub const APPLY_GAP_MAX: u64 = 5000;
@@ -51,10 +51,10 @@ pub fn may_propose(
     applied: u64,
 ) -> Result<()> {
     if committed > applied.saturating_add(APPLY_GAP_MAX) {
-        return Err(MemberError::TooManyRequests);
+        return Err(ServerError::TooManyRequests);
     }
     if encoded_len as u64 > max_request_bytes {
-        return Err(MemberError::RequestTooLarge);
+        return Err(ServerError::RequestTooLarge);
     }
     Ok(())
 }
@@ -68,17 +68,17 @@ mod tests {
         assert_eq!(may_propose(100, 100, 5000, 0), Ok(()));
         assert_eq!(
             may_propose(101, 100, 0, 0),
-            Err(MemberError::RequestTooLarge)
+            Err(ServerError::RequestTooLarge)
         );
         assert_eq!(
             may_propose(1, 100, 5001, 0),
-            Err(MemberError::TooManyRequests)
+            Err(ServerError::TooManyRequests)
         );
         assert_eq!(may_propose(1, 100, 3, 7), Ok(()));
         assert_eq!(check_urgent_proposal(1, 100, 10_007, 7), Ok(()));
         assert_eq!(
             check_urgent_proposal(1, 100, 10_008, 7),
-            Err(MemberError::TooManyRequests)
+            Err(ServerError::TooManyRequests)
         );
         assert_eq!(receive_max(1_572_864), 2 * 1024 * 1024);
         assert_eq!(receive_max(u64::MAX), usize::MAX);

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::error::MemberError;
+use crate::error::ServerError;
 
 /// Chooses the error for a request that started at `started`.
 ///
@@ -14,18 +14,18 @@ pub fn error(
     leader_elected: Option<Instant>,
     election_timeout: Duration,
     connected_since_start: bool,
-) -> MemberError {
+) -> ServerError {
     if let Some(elected_at) = leader_elected {
         // The previous leader was lost at most two election timeouts before the present one was elected.
         let lost_at = elected_at.checked_sub(2 * election_timeout);
         if started < elected_at && lost_at.is_none_or(|lost_at| started > lost_at) {
-            return MemberError::TimeoutDueToLeaderFail;
+            return ServerError::TimeoutDueToLeaderFail;
         }
     }
     if connected_since_start {
-        MemberError::Timeout
+        ServerError::Timeout
     } else {
-        MemberError::TimeoutDueToConnectionLost
+        ServerError::TimeoutDueToConnectionLost
     }
 }
 
@@ -42,16 +42,16 @@ mod tests {
         };
         assert_eq!(
             error_for(now, Some(now + second), false),
-            MemberError::TimeoutDueToLeaderFail
+            ServerError::TimeoutDueToLeaderFail
         );
         assert_eq!(
             error_for(now, Some(now + 2 * second), true),
-            MemberError::Timeout
+            ServerError::Timeout
         );
         assert_eq!(
             error_for(now, Some(now - second), false),
-            MemberError::TimeoutDueToConnectionLost
+            ServerError::TimeoutDueToConnectionLost
         );
-        assert_eq!(error_for(now, None, true), MemberError::Timeout);
+        assert_eq!(error_for(now, None, true), ServerError::Timeout);
     }
 }

@@ -11,10 +11,10 @@ use kvstore::{
     pb::etcdserverpb::{AlarmRequest, alarm_request::AlarmAction},
 };
 use node_member_core::{
-    backend::ServerBackend, error::RequestError, membership::rules::check_learner_ready,
+    backend::ServerBackend, error::ServerError, membership::rules::check_learner_ready,
     readiness::ReadinessGate, server::RunningMember,
 };
-use node_telemetry::metrics::chores::MembersFileMetrics;
+use node_telemetry::metrics::upkeep::MembersFileMetrics;
 use tokio::time::{Instant, sleep};
 use transport_core::{
     MemberId,
@@ -48,7 +48,7 @@ pub(super) fn view<'a>(
         cluster: member.ids.cluster_id,
         local_id: member.id(),
         leader: member.node.status().leader,
-        is_healthy: member.trouble().is_none(),
+        is_healthy: member.fault().is_none(),
         list,
         members,
         peer_responses,
@@ -92,7 +92,7 @@ impl<'a> Reconciler<'a> {
             let is_leader = status.leader == Some(member.id())
                 && gate.blocked_reason().is_none()
                 && has_published(member)
-                && member.try_wait_linearizable().await.is_ok();
+                && member.wait_linearizable().await.is_ok();
             let members = member.reader.members();
             let differs_from_list = !list.as_ref().is_ok_and(|list| is_in_sync(list, &members));
             let mut peer_responses = PeerResponses::default();
@@ -164,7 +164,7 @@ impl<'a> Reconciler<'a> {
         stalled_entries.map(|(id, _)| *id).collect()
     }
 
-    async fn apply(&self, change: Change, view: &View<'_>, term: u64) -> Result<(), RequestError> {
+    async fn apply(&self, change: Change, view: &View<'_>, term: u64) -> Result<(), ServerError> {
         let member = self.member;
         if let Change::Promote(id) = change {
             check_learner_ready(&member.node.current_progress().await, member.id(), id)?;
@@ -222,7 +222,7 @@ impl<'a> Reconciler<'a> {
     }
 
     /// Clears the alarms of removed members, which would otherwise keep blocking writes.
-    async fn clear_alarms_of_removed(&self, view: &View<'_>) -> Result<(), RequestError> {
+    async fn clear_alarms_of_removed(&self, view: &View<'_>) -> Result<(), ServerError> {
         let reader = &self.member.reader;
         let alarms = self.member.reader.alarms();
         // As in plain self-healing, alarms stay if both types are active, because etcd 3.5 would stop enforcing both.
@@ -238,7 +238,7 @@ impl<'a> Reconciler<'a> {
                     member_id: alarm.member_id,
                     alarm: alarm.alarm,
                 });
-                (self.member.try_propose_as(Identity::default(), request)).await?;
+                (self.member.propose_as(Identity::default(), request)).await?;
             }
         }
         Ok(())

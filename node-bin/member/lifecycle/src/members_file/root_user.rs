@@ -18,7 +18,7 @@ use kvstore::{
         AuthUserGrantRoleRequest,
     },
 };
-use node_member_core::{backend::ServerBackend, error::MemberError, server::RunningMember};
+use node_member_core::{backend::ServerBackend, error::ServerError, server::RunningMember};
 
 use crate::{list::read_file, view::has_started};
 
@@ -45,7 +45,7 @@ pub(super) async fn read_password(path: &Path) -> Result<Bytes, String> {
 /// Succeeds once authentication is enabled, or if the flag does not apply to this cluster. Otherwise, returns what the
 /// member is waiting for. The member must have caught up with a leader.
 pub(super) async fn ensure_auth_enabled(member: &RunningMember, path: &Path) -> Result<(), String> {
-    let format_error = |error: MemberError| format!("cannot enable authentication yet: {error}");
+    let format_error = |error: ServerError| format!("cannot enable authentication yet: {error}");
     let is_new = || !member.reader.members().iter().any(has_started);
     let is_done = || {
         let auth = member.reader.auth();
@@ -61,7 +61,7 @@ pub(super) async fn ensure_auth_enabled(member: &RunningMember, path: &Path) -> 
     }
     // The read waits until the steps of other members have been applied.
     member
-        .try_wait_linearizable()
+        .wait_linearizable()
         .await
         .map_err(|error| format_error(error.into()))?;
     if is_done() {
@@ -74,7 +74,7 @@ async fn enable_auth(
     member: &RunningMember,
     auth: &AuthStore,
     password: Bytes,
-) -> Result<(), MemberError> {
+) -> Result<(), ServerError> {
     if password.trim_ascii().len() < password.len() {
         tracing::warn!(
             "the password in --initial-root-password-file starts or ends with whitespace, which is part of the password"
@@ -106,7 +106,7 @@ async fn enable_auth(
     steps.push(Request::AuthEnable(AuthEnableRequest {}));
     // These steps have no user, so once another member has enabled authentication, they are rejected.
     for step in steps {
-        member.try_propose_as(Identity::default(), step).await?;
+        member.propose_as(Identity::default(), step).await?;
     }
     tracing::info!("created the root user and enabled authentication");
     Ok(())

@@ -5,7 +5,7 @@ use std::{io, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use http::{HeaderMap, StatusCode, header};
 use jiff::fmt::rfc2822::DateTimeParser;
-use node_checks::{ExtraMetrics, Reading, text::printable};
+use node_checks::{Reading, text::printable};
 use node_cli::client::SHORT_TIMEOUT;
 use transport_http::{
     client::Client as HttpClient,
@@ -23,7 +23,6 @@ const METRICS_BYTES_MAX: usize = 16 << 20;
 #[derive(Default)]
 pub(super) struct Scrape {
     pub reading: Reading,
-    pub extras: ExtraMetrics,
     /// How far the member's clock is ahead of the local clock, in seconds.
     pub clock_ahead: Option<f64>,
 }
@@ -84,7 +83,6 @@ impl Observer<'_> {
             |date: f64| (date - received_at).max(0.0) + (date + 1.0 - sent_at).min(0.0);
         Ok(Scrape {
             reading,
-            extras: ExtraMetrics::from_metrics(&text),
             clock_ahead: date.map(|date| clock_offset(date.as_second() as f64)),
         })
     }

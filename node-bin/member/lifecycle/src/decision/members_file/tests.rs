@@ -135,7 +135,7 @@ fn plan(conditions: &str, responses: &str) -> String {
             "empty" => (local.data, local.wal_ids) = (DataState::Empty, None),
             "damaged" => {
                 local.data = DataState::Corrupt(Finding {
-                    cause: Cause::Damaged,
+                    cause: Cause::Corrupt,
                     reason: String::new(),
                 })
             }

@@ -78,7 +78,7 @@ impl Case {
 
     fn corrupt(&mut self) {
         self.local.data = DataState::Corrupt(Finding {
-            cause: Cause::Damaged,
+            cause: Cause::Corrupt,
             reason: String::new(),
         });
     }

@@ -73,13 +73,11 @@ impl HealMetrics {
 }
 
 /// Records whether the other members would deny this one the requests that self-healing needs.
-#[doc(hidden)]
 pub fn set_heal_denied(recorder: &SharedRecorder, is_denied: bool) {
     HEAL_DENIED.gauge(recorder, &[]).set(f64::from(is_denied));
 }
 
 /// Metrics for `--members-file`.
-#[doc(hidden)]
 pub struct MembersFileMetrics {
     recorder: SharedRecorder,
     differs: Gauge,
