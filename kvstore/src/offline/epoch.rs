@@ -49,9 +49,10 @@ impl Epoch {
         let rounded = known - known % REVISION_GAP;
         let seconds = seconds_since_origin(now).saturating_sub(self.0) as i64;
         let by_clock = seconds.saturating_mul(REVISIONS_PER_SECOND);
-        // A restore resets the epoch, so its revision may include an earlier reading of the clock.
+        // A restore resets the epoch, so its revision may include an earlier reading of the clock, and be ahead of it by
+        // the gap of that recovery. Adding that lead keeps the result rising with the clock.
         let base = match self == Epoch::default() {
-            true => rounded.max(by_clock),
+            true => rounded.max(by_clock.saturating_add(rounded.min(2 * REVISION_GAP))),
             false => rounded.saturating_add(by_clock),
         };
         base.saturating_add(2 * REVISION_GAP)
@@ -98,7 +99,15 @@ mod tests {
         }
         let later = at(1_800_100_000);
         let after_restore = |known| Epoch::default().unused_revision(known, later);
-        assert_eq!(after_restore(known), after_restore(5000));
+        assert!(after_restore(known) - after_restore(5000) <= 2 * REVISION_GAP);
+    }
+
+    #[test]
+    fn recoveries_after_a_restored_recovery_reuse_no_revision() {
+        let recover = |known, now| Epoch::default().unused_revision(known, at(now));
+        let restored = recover(5000, 1_800_000_000);
+        let first = recover(restored, 1_800_000_010);
+        assert!(recover(restored, 1_800_000_070) > first + 60 * 50_000);
     }
 
     #[test]

@@ -3,8 +3,8 @@
 //! The result is the directory `member/snap/recovered`, with a database and a [`Plan`]. The server renames it to
 //! `recovering` once its peers do not object, sets the old files aside, and creates a WAL.
 //!
-//! Invariants: until that rename, the member's files are unchanged. After it, each start resumes the installation. No
-//! old file is deleted or overwritten.
+//! Invariants: until that rename, the member's files are unchanged. After it, a start resumes the installation if the
+//! peers still do not object. No old file is deleted or overwritten.
 //!
 //! All functions block. This crate is internal to `node-bin`, and its API may change in any release.
 
@@ -166,6 +166,13 @@ pub fn accept(config: &Config) -> io::Result<()> {
     let snap_dir = config.snap_dir();
     rename(&snap_dir.join(STAGED_DIR), &snap_dir.join(ACCEPTED_DIR))?;
     RealDisk.sync_dir(&snap_dir)
+}
+
+/// Returns an accepted recovery whose installation was interrupted before the member could start on it.
+pub fn interrupted(config: &Config) -> io::Result<Option<Plan>> {
+    let dir = config.snap_dir().join(ACCEPTED_DIR);
+    let is_pending = dir.is_dir() && exists(&dir.join(DATABASE_FILE))?;
+    is_pending.then(|| Plan::load(&dir)).transpose()
 }
 
 /// Installs an accepted recovery, and returns whether there was one.

@@ -18,7 +18,7 @@ fn forced(mut command: Command) -> Command {
     command
 }
 
-fn restore(cluster: &Cluster, index: usize, snapshot: &Path) {
+pub(crate) fn restore(cluster: &Cluster, index: usize, snapshot: &Path) {
     let dir = cluster.default_data_dir(index);
     fs::remove_dir_all(&dir).unwrap();
     let mut restore = node_bin_command(&format!(

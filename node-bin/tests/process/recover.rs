@@ -264,6 +264,40 @@ fn a_snapshot_from_before_a_restore_does_not_replace_a_majority_of_directories()
 }
 
 #[test]
+fn a_snapshot_from_before_a_restore_does_not_replace_the_only_survivor() {
+    let cluster = Cluster::new(3, &[]);
+    let dir = tempfile::tempdir().unwrap();
+    let [early, late] = ["early", "late"].map(|name| dir.path().join(name));
+    let members = cluster.start();
+    members[0].etcdctl(&format!("snapshot save {}", early.display()));
+    (0..20).for_each(|_| drop(members[0].put("abandoned", "").unwrap()));
+    members[0].call(request::physical_compaction(20)).unwrap();
+    members[0].etcdctl(&format!("snapshot save {}", late.display()));
+    drop(members);
+    for index in 0..3 {
+        crate::peer_check::restore(&cluster, index, &early);
+    }
+    cluster.start()[0].put("new", "").unwrap();
+    let error = recover(&cluster.default_data_dir(0), &[&late]).unwrap_err();
+    assert!(error.contains("may lie between"), "{error}");
+}
+
+#[test]
+fn an_interrupted_installation_is_resumed_only_while_no_peer_runs() {
+    let cluster = cluster_with_lagging_member();
+    let snap_dir = cluster.default_data_dir(0).join("member/snap");
+    recover(&cluster.default_data_dir(0), &[]).unwrap();
+    fs::rename(snap_dir.join("recovered"), snap_dir.join("recovering")).unwrap();
+    let peers = [1, 2].map(|index| cluster.spawn(index));
+    eventually("put", || peers[0].put("later", "").is_ok());
+    let error = startup_error(cluster.command(0));
+    assert!(error.contains("cannot resume"), "{error}");
+    assert_eq!(keys(&peers[1]), ["early", "late", "later"]);
+    drop(peers);
+    assert_eq!(keys(&cluster.restart(0)), ["early"]);
+}
+
+#[test]
 fn an_old_majority_does_not_excuse_a_damaged_copy_that_got_further() {
     let dir = tempfile::tempdir().unwrap();
     let [old, current] = ["old", "current"].map(|name| dir.path().join(name));

@@ -50,6 +50,8 @@ pub struct SalvagedLog {
     pub snapshots: Vec<WalSnapshot>,
     /// The problems found, each with its path.
     pub flaws: Vec<(PathBuf, Defect)>,
+    /// Whether no entry follows the last missing records, so that those may have been the newest entries.
+    pub ends_with_gap: bool,
 }
 
 /// A problem found in a segment.
@@ -288,8 +290,10 @@ impl Reader {
             let crc = previous.and_then(|(_, crc)| crc);
             if run.range.start > 0 {
                 defects.push(Defect::Hole(read_end..run.range.start));
+                self.log.ends_with_gap = true;
             } else if !is_next || crc.is_some_and(|crc| crc != run.crcs.0) {
                 defects.push(Defect::Detached);
+                self.log.ends_with_gap = true;
             }
             if run.range.start > 0 || !is_next || crc != Some(run.crcs.0) {
                 self.start_run();
@@ -340,6 +344,7 @@ impl Reader {
         {
             return None;
         }
+        self.log.ends_with_gap = false;
         let uncommitted = &mut self.log.uncommitted;
         while uncommitted
             .back()

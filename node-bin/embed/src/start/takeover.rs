@@ -22,10 +22,29 @@ pub(super) async fn install_recovery(
     options: &DurableLogOptions,
     check: &PeerCheck,
 ) -> Result<bool, BootError> {
-    if let Some(plan) = change_files(config, recovery::staged).await? {
+    let ask = async |plan: recovery::Plan| {
         let members = json::parse_members(plan.old_members.as_bytes());
         let members = members.map_err(|error| file_error(config, error.into()))?;
-        let takeover = ask_peers(config, check, plan.ids(), &members, &[]).await;
+        Ok::<_, BootError>(ask_peers(config, check, plan.ids(), &members, &[]).await)
+    };
+    // The peers may have returned since an earlier start asked them. That start may have moved some files, so this one
+    // cannot fall back to them.
+    if let Some(plan) = change_files(config, recovery::interrupted).await? {
+        let objection = match ask(plan).await? {
+            Ok(Takeover::Proceed) => None,
+            Ok(Takeover::QuorumExists) => Some(
+                "other members of the cluster are running again. If they serve clients, replace this member; otherwise, \
+                 stop them and start it again"
+                    .to_owned(),
+            ),
+            Err(objection) => Some(objection.to_string()),
+        };
+        if let Some(objection) = objection {
+            let reason = format!("cannot resume the interrupted recovery: {objection}");
+            return Err(DurableLogError::Lost(reason).into());
+        }
+    } else if let Some(plan) = change_files(config, recovery::staged).await? {
+        let takeover = ask(plan).await?;
         if takeover == Ok(Takeover::Proceed) {
             change_files(config, recovery::accept).await?;
         } else {

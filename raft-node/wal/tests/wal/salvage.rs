@@ -70,6 +70,7 @@ fn a_commit_after_a_hole_does_not_commit_an_entry_before_it() {
     assert_eq!(committed(&salvage_after_loss(write, &[])), [(2, 1), (3, 2)]);
     let log = salvage_after_loss(write, &["winner"]);
     assert_eq!((committed(&log), log.commit), (vec![(2, 1)], 2));
+    assert!(log.ends_with_gap && !salvage_after_loss(write, &["replaced"]).ends_with_gap);
     assert!(log.uncommitted.is_empty());
 }
 

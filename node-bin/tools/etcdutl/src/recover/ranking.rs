@@ -335,6 +335,14 @@ fn check_is_earlier(
                 "only the one with the lower term is known to come from a snapshot, {INTERRUPTED}"
             ))
         }
+        // The chosen copy may be from the history that the restore has abandoned.
+        KeyAgreement::SameUnchanged(_)
+            if other.source.evidence.was_restored && !evidence.was_restored =>
+        {
+            Err(format!(
+                "the one that was restored from a snapshot has no revision in common with the other, {INTERRUPTED}"
+            ))
+        }
         KeyAgreement::SameUnchanged(_) => Ok(Kinship::Possible),
         KeyAgreement::Same => Ok(Kinship::Proven),
     }

@@ -110,7 +110,8 @@ pub(super) fn next_steps(outcome: &Outcome<'_>, staged: &Path) -> String {
     ];
     let local = &outcome.local;
     let mut others = Vec::from_iter(outcome.choice.membership.members());
-    others.retain(|member| member.id != local.id);
+    // The flags need a name, which a member has only once it has started.
+    others.retain(|member| member.id != local.id && !member.name.is_empty());
     others.sort_by_key(|member| &member.name);
     if !others.is_empty() {
         lines.extend([

@@ -90,7 +90,8 @@ impl Source {
             let wal_dir = wal_dir.unwrap_or(data_dir.join("member/wal"));
             wal::verify(&RealDisk, &wal_dir, start.cloned()).is_err()
         };
-        let has_flawed_end = matches!(log.flaws.last(), Some((_, Defect::End(_) | Defect::Empty)));
+        let has_flawed_end = log.ends_with_gap
+            || matches!(log.flaws.last(), Some((_, Defect::End(_) | Defect::Empty)));
         Ok(Source {
             name: data_dir.display().to_string(),
             kind: Kind::Directory,

@@ -36,6 +36,8 @@ pub(crate) struct Evidence {
     snapshots: Vec<Snapshot>,
     /// Corruption that affects an entire file. The WAL and each base list their own defects.
     pub findings: Vec<(PathBuf, String)>,
+    /// Whether a restored database has been started in this directory.
+    pub was_restored: bool,
 }
 
 /// A database state onto which WAL entries can be replayed.
@@ -151,6 +153,7 @@ impl Evidence {
         }
         // An empty `db.started` file means that a restored database is running with the WAL that belongs to it.
         let started_marker = fs::metadata(snap_dir.join("db.started"));
+        evidence.was_restored = started_marker.is_ok();
         let wal_belongs_to_db =
             started_marker.map_or(!has_dedicated_wal_dir, |file| file.len() == 0);
         let mut base_states = std::mem::take(&mut evidence.base_states);

@@ -249,7 +249,10 @@ pub(crate) fn losses(evidence: &Evidence, best: &Candidate<'_>) -> Vec<String> {
     }
     let hides_entries =
         |(_, defect): &(_, Defect)| !matches!(defect, Defect::Hole(_) | Defect::Detached);
-    if evidence.log.segments == 0 || evidence.log.flaws.iter().any(hides_entries) {
+    if evidence.log.segments == 0
+        || evidence.log.ends_with_gap
+        || evidence.log.flaws.iter().any(hides_entries)
+    {
         lines.push("Any newer writes in the damaged or missing part of the WAL. Clients may have seen them succeed.".into());
     }
     let wal_entries = evidence

@@ -126,6 +126,12 @@ pub enum Objection {
          clients, keep its cluster and replace this member; otherwise, stop it first"
     )]
     PeerRunning(String),
+    /// A peer runs a cluster with the same IDs that has never seen this member.
+    #[error(
+        "the member at {0} runs a cluster that was bootstrapped or restored again, and may lack this member's data. To \
+         keep this data, stop all other members and move their data directories aside; to give it up, replace this member"
+    )]
+    PeerRecreated(String),
     /// A peer of its cluster is about to become the only voter too.
     #[error(
         "becoming the only voter would split the cluster, because the member at {0} is about to do the same. Recover or \
@@ -284,7 +290,11 @@ pub(super) fn judge_takeover(
     let has_quorum = 2 * voters().filter(supports).count() > voters().count();
     // If the member itself answers, this is a copy of its data, which must not join under its ID.
     let is_running_elsewhere = local.and_then(answer_of).is_some();
-    let is_needed = voters().any(|voter| voter.id != ids.node_id);
+    // A sole voter is always a quorum, so it counts as one only if a learner still follows it.
+    let is_needed = members
+        .iter()
+        .filter(supports)
+        .any(|member| member.id != ids.node_id);
     if has_quorum && is_needed && !is_running_elsewhere {
         return Ok(Takeover::QuorumExists);
     }
@@ -298,6 +308,13 @@ pub(super) fn judge_takeover(
             .is_some()
     };
     let replaying = answers.iter().filter(|(_, answer)| is_replaying(answer));
+    let is_recreated = |cluster: &RemoteCluster| {
+        let mut members = cluster.members.iter();
+        members.any(|member| member.id == ids.node_id && !has_started(member))
+    };
+    if let Some((url, _)) = with_data.iter().find(|(_, cluster)| is_recreated(cluster)) {
+        return Err(Objection::PeerRecreated((*url).clone()));
+    }
     match with_data
         .into_keys()
         .chain(replaying.map(|(url, _)| url))
