@@ -185,7 +185,6 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Commits `batch`, followed by the batches that `part` builds for `0..parts`, in one atomic commit. A backend can
     /// override this to hold only one part in memory at a time.
-    #[doc(hidden)]
     fn commit_parts(
         &self,
         batch: &Batch,
@@ -210,7 +209,6 @@ pub trait Backend: Send + Sync + 'static {
     fn size_in_use(&self) -> u64;
 
     /// Announces the store's quota, so that the backend can save space as it gets close.
-    #[doc(hidden)]
     fn set_quota(&self, _bytes: Option<u64>) {}
 
     /// Runs one step of a defragmentation, which makes at most one commit and changes no rows. Returns `true` when the
@@ -226,7 +224,6 @@ pub trait View: Send + Sync {
     fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Vec<u8>>, BackendError>;
 
     /// Looks up `keys`, which must be in ascending order, and visits the rows that exist until `visit` breaks.
-    #[doc(hidden)]
     fn get_each(
         &self,
         bucket: Bucket,
@@ -243,7 +240,6 @@ pub trait View: Send + Sync {
     }
 
     /// Hints that these rows will be read soon.
-    #[doc(hidden)]
     fn prefetch(&self, _bucket: Bucket, _keys: &[&[u8]]) {}
 
     /// Visits the rows of a range in ascending order until `visit` breaks.

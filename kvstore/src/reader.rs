@@ -425,7 +425,6 @@ impl Reader {
     }
 
     /// Returns the size in bytes of the applied changes that have not been committed yet.
-    #[doc(hidden)]
     pub fn uncommitted_bytes(&self) -> usize {
         self.shared.load().backlog.bytes()
     }

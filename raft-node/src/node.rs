@@ -157,7 +157,6 @@ impl<R: Send + 'static> Node<R> {
 
     /// Like [`propose_conf_change`](Node::propose_conf_change), but fails with [`ProposeError::TermOver`] unless this
     /// member is the leader in `term`.
-    #[doc(hidden)]
     pub async fn propose_conf_change_in_term(
         &self,
         change: ConfChange,
@@ -379,7 +378,6 @@ impl<R: Send + 'static> Node<R> {
 
     /// Returns whether a leadership transfer was announced within the last election timeout. Its election leaves every
     /// member without a leader for a moment, which is no reason to fail a request.
-    #[doc(hidden)]
     pub fn expects_leader(&self) -> bool {
         let published = &self.inner.shared.published;
         published.expects_leader.load(Ordering::Relaxed)
@@ -444,7 +442,6 @@ impl<R: Send + 'static> Node<R> {
     }
 
     /// Returns the term of the last entry in the log.
-    #[doc(hidden)]
     pub fn last_term(&self) -> u64 {
         self.inner
             .shared

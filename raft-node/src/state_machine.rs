@@ -121,7 +121,6 @@ pub trait StateMachine: Send + 'static {
     /// Returns whether [`durable_snapshot`](StateMachine::durable_snapshot) covers all applied entries and starts making
     /// them durable. If so, it is called as soon as a snapshot is due, without waiting for
     /// [`durable`](StateMachine::durable) to advance. Defaults to false.
-    #[doc(hidden)]
     fn persists_on_snapshot(&self) -> bool {
         false
     }
@@ -134,14 +133,12 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Returns the approximate size of an [`image`](StateMachine::image) in bytes, if it is known. Defaults to `None`.
-    #[doc(hidden)]
     fn image_bytes(&self) -> Option<u64> {
         None
     }
 
     /// Returns whether a follower that is catching up may apply another `bytes` of entries now. If not, it asks again
     /// shortly, so this must not stay false unless background work is making progress.
-    #[doc(hidden)]
     fn admit_late_entries(&mut self, bytes: usize) -> bool {
         let _ = bytes;
         true

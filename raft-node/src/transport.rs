@@ -68,7 +68,6 @@ pub trait Transport<I>: Send + Sync + 'static {
 
     /// Returns whether this member may elect itself while its configuration has no other voter. Return false while
     /// peers report a newer configuration. The member still replicates and votes.
-    #[doc(hidden)]
     fn may_campaign_alone(&self) -> bool {
         true
     }

@@ -135,7 +135,6 @@ impl ConfChange {
 
 impl ConfState {
     /// Lists the voters and learners for a log or error message, with IDs in hexadecimal.
-    #[doc(hidden)]
     pub fn summary(&self) -> String {
         let [voters, learners] = [&self.voters, &self.learners].map(|ids| {
             let ids: Vec<String> = ids.iter().map(|id| format!("{id:x}")).collect();

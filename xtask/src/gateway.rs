@@ -1,6 +1,6 @@
 //! A client for the JSON gateway of a member. It builds much faster than a gRPC client.
 
-use std::io::{BufRead, BufReader};
+use std::io::BufRead;
 
 use anyhow::{Context, Result, bail};
 use base64::{Engine, prelude::BASE64_STANDARD};
@@ -65,7 +65,7 @@ impl Gateway {
         } });
         let url = format!("{}watch", self.base_url);
         let body = request.to_string();
-        let responses = BufReader::new(http_client::open("POST", &url, &[], body, TIMEOUT)?);
+        let responses = http_client::open("POST", &url, &[], body, TIMEOUT)?;
         Ok(Watch { responses })
     }
 
@@ -81,14 +81,14 @@ impl Gateway {
 
 /// An open watch.
 pub struct Watch {
-    responses: BufReader<Response>,
+    responses: Response,
 }
 
 impl Watch {
     /// Revision and value of each put in the next response.
     pub fn next_puts(&mut self) -> Result<Vec<(u64, String)>> {
         let mut line = String::new();
-        match self.responses.read_line(&mut line) {
+        match self.responses.body.read_line(&mut line) {
             Ok(0) => bail!("the watch has ended"),
             Ok(_) => {}
             Err(error) => bail!("the watch broke off: {error}"),

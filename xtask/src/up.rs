@@ -255,13 +255,7 @@ fn client_hints(server: &Path, cluster: &Cluster) -> Vec<Hint> {
 /// Quotes a shell argument if necessary.
 fn shell_quote(arg: impl ToString) -> String {
     let arg = arg.to_string();
-    match arg
-        .chars()
-        .all(|c| c.is_alphanumeric() || "/:._-".contains(c))
-    {
-        true => arg,
-        false => format!("'{}'", arg.replace('\'', r"'\''")),
-    }
+    shlex::try_quote(&arg).unwrap_or_default().into_owned()
 }
 
 /// Returns a shell command that puts `greeting` through one member's JSON gateway and reads it through another's.

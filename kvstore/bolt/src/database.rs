@@ -98,7 +98,6 @@ impl Database {
     }
 
     /// Makes commits pack rows as densely as possible once the file has reached half of `bytes`. This enforces no limit.
-    #[doc(hidden)]
     pub fn set_quota(&self, bytes: Option<u64>) {
         self.writer.lock().quota = bytes;
     }
@@ -127,7 +126,6 @@ impl Database {
 
     /// Like [`Self::commit`], but for changes that are too many to hold in memory together. `parts` passes them to its
     /// argument one part at a time, and must return the first error. It may be called again if the disk is full.
-    #[doc(hidden)]
     pub fn commit_parts(
         &self,
         parts: impl Fn(&mut WritePart<'_>) -> Result<(), BoltError>,

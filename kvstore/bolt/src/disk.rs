@@ -32,7 +32,6 @@ pub trait Disk: Send + Sync + 'static {
     fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
 
     /// Hints that `len` bytes from offset `offset` will be read soon. Does not wait for them.
-    #[doc(hidden)]
     fn prefetch(&self, _offset: u64, _len: u64) {}
 
     /// Writes all of `bytes` at offset `offset`.

@@ -17,8 +17,6 @@ mod database;
 mod defragment;
 pub mod disk;
 mod file;
-#[doc(hidden)]
-pub mod files;
 mod freelist;
 mod leaf_index;
 mod lookup;
@@ -47,6 +45,9 @@ pub use self::{
 mod tests;
 
 use std::{io, ops::ControlFlow};
+
+#[doc(hidden)]
+pub use durable_files as files;
 
 /// The magic number at the start of every meta page.
 const MAGIC: u32 = 0xED0C_DAED;
@@ -83,7 +84,6 @@ pub const VALUE_BYTES_MAX: usize = 512 << 20;
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
 /// The callback of a multi-key lookup, which receives the index of each key that exists, and its value.
-#[doc(hidden)]
 pub type VisitFound<'a> = dyn FnMut(usize, &[u8]) -> ControlFlow<()> + 'a;
 
 /// An error from reading or writing a database file.

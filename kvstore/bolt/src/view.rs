@@ -97,7 +97,6 @@ impl FileView {
     }
 
     /// Looks up `keys`, which must be in ascending order, and visits the rows that exist until `visit` breaks.
-    #[doc(hidden)]
     pub fn get_each(
         &self,
         bucket: &[u8],
@@ -122,7 +121,6 @@ impl FileView {
     }
 
     /// Starts reading the leaves that hold `keys`, so that the disk can fetch them concurrently.
-    #[doc(hidden)]
     pub fn prefetch(&self, bucket: &[u8], keys: &[&[u8]]) -> Result<(), BoltError> {
         let Some(Root::Tree(root)) = self.state.root(bucket) else {
             return Ok(());

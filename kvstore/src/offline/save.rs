@@ -116,14 +116,10 @@ impl RunningChecksum {
             return Ok(());
         }
         Err(OfflineError::Checksum {
-            expected: hex(&self.tail),
-            found: hex(&found),
+            expected: hex::encode(&self.tail),
+            found: hex::encode(&found),
         })
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

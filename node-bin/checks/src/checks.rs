@@ -90,18 +90,17 @@ pub fn examine(cluster: &Cluster, is_wanted: impl Fn(&str) -> bool) -> Report {
         if cluster.unlisted.is_none() || !CHECKS_NEEDING_MEMBER_LIST.contains(&id) {
             check(cluster, &mut collector);
         }
-        if cluster.unlisted.is_some() {
-            collector.incomplete_reasons =
-                vec!["only the members at the given endpoints were checked".into()];
-        }
+        let reason = if cluster.unlisted.is_some() {
+            Some("only the members at the given endpoints were checked".into())
+        } else {
+            collector.incomplete_reason()
+        };
         report.checks += 1;
-        report.fine +=
-            usize::from(collector.findings.is_empty() && collector.incomplete_reasons.is_empty());
+        report.fine += usize::from(collector.findings.is_empty() && reason.is_none());
         report.findings.append(&mut collector.findings);
-        if !collector.incomplete_reasons.is_empty() {
-            let reason = collector.incomplete_reason();
-            report.not_possible.push(NotPossible { id, reason });
-        }
+        report
+            .not_possible
+            .extend(reason.map(|reason| NotPossible { id, reason }));
     }
     report
         .findings

@@ -1,5 +1,7 @@
 //! Findings and reports. Scripts consume them as JSON, so IDs and field names are stable, but the texts may change.
 
+use std::collections::BTreeSet;
+
 use serde::Serialize;
 
 use crate::{
@@ -132,13 +134,12 @@ impl Finding {
     }
 }
 
-const TOO_LITTLE_DATA: &str = "too little activity or too few metrics to evaluate ";
-
 /// Collects the results of one check.
 pub(crate) struct Collector {
     id: &'static str,
     pub findings: Vec<Finding>,
-    pub incomplete_reasons: Vec<String>,
+    pub incomplete_reasons: BTreeSet<String>,
+    pub members_without_data: BTreeSet<String>,
 }
 
 impl Collector {
@@ -146,7 +147,8 @@ impl Collector {
         Collector {
             id,
             findings: Vec::new(),
-            incomplete_reasons: Vec::new(),
+            incomplete_reasons: BTreeSet::new(),
+            members_without_data: BTreeSet::new(),
         }
     }
 
@@ -204,35 +206,34 @@ impl Collector {
     }
 
     pub(crate) fn mark_incomplete(&mut self, reason: impl Into<String>) {
-        self.incomplete_reasons.push(reason.into());
+        self.incomplete_reasons.insert(reason.into());
     }
 
     /// Records that a member could not be evaluated.
     pub(crate) fn mark_missing_data(&mut self, member: &Member) {
         let name = &member.name;
-        self.mark_incomplete(match (&member.unreachable, &member.scrape_error) {
+        let reason = match (&member.unreachable, &member.scrape_error) {
             (Some(_), _) => format!("{name} does not respond"),
             (_, Some(_)) if member.now.is_none() => format!("{name} cannot be reached from here"),
             (_, Some(_)) => format!("the metrics of {name} cannot be read"),
-            _ => format!("{TOO_LITTLE_DATA}{name}"),
-        });
+            _ => {
+                self.members_without_data.insert(name.clone());
+                return;
+            }
+        };
+        self.mark_incomplete(reason);
     }
 
-    /// Explains why the check is incomplete. Members that lack data are named together.
-    pub(crate) fn incomplete_reason(mut self) -> String {
-        self.incomplete_reasons.sort();
-        self.incomplete_reasons.dedup();
-        let (no_data, mut reasons): (Vec<_>, Vec<_>) = (self.incomplete_reasons.into_iter())
-            .partition(|reason| reason.starts_with(TOO_LITTLE_DATA));
-        if !no_data.is_empty() {
-            let names = list(
-                no_data
-                    .iter()
-                    .map(|reason| &reason[TOO_LITTLE_DATA.len()..]),
-            );
-            reasons.push(format!("{TOO_LITTLE_DATA}{names}"));
+    /// Explains why the check is incomplete, if it is. Members that lack data are named together.
+    pub(crate) fn incomplete_reason(&self) -> Option<String> {
+        let mut reasons = Vec::from_iter(self.incomplete_reasons.iter().cloned());
+        if !self.members_without_data.is_empty() {
+            let names = list(&self.members_without_data);
+            reasons.push(format!(
+                "too little activity or too few metrics to evaluate {names}"
+            ));
         }
-        reasons.join("; ")
+        (!reasons.is_empty()).then(|| reasons.join("; "))
     }
 
     /// Evaluates each started member. `evaluate` returns `None` if it does not have enough data.

@@ -54,8 +54,6 @@ pub(crate) const CERTIFICATE_FRACTION: f64 = 0.08;
 pub(crate) const CERTIFICATE_FRACTION_PROBLEM: f64 = 0.02;
 /// A certificate with more than this much time left is never a problem, regardless of its lifetime.
 pub const CERTIFICATE: f64 = 30.0 * 86_400.0;
-/// The approximate remaining time at which a one-year certificate becomes a problem.
-pub const CERTIFICATE_PROBLEM: f64 = 7.0 * 86_400.0;
 /// Maximum clock skew.
 pub const CLOCK: f64 = 2.0;
 /// Maximum fraction of the file descriptor limit that may be in use.

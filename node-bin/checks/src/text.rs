@@ -13,7 +13,7 @@ pub fn printable(bytes: impl AsRef<[u8]>, chars_max: usize) -> String {
             .valid()
             .chars()
             .map(|char| go_fmt::escaped(char.to_string()));
-        valid.chain(chunk.invalid().iter().map(|byte| format!("\\x{byte:02x}")))
+        valid.chain(chunk.invalid().iter().map(|byte| go_fmt::escaped([*byte])))
     });
     let mut text: String = escaped_chars.by_ref().take(chars_max).collect();
     text.extend(escaped_chars.next().map(|_| '…'));
@@ -33,12 +33,7 @@ pub fn time(seconds: f64) -> String {
 
 /// Formats a size, such as `420 MB`.
 pub fn size(bytes: f64) -> String {
-    match bytes {
-        ..1e3 => format!("{bytes:.0} B"),
-        ..1e6 => format!("{} kB", rounded(bytes / 1e3)),
-        ..1e9 => format!("{} MB", rounded(bytes / 1e6)),
-        _ => format!("{} GB", rounded(bytes / 1e9)),
-    }
+    go_fmt::bytes(bytes as u64)
 }
 
 /// Formats a fraction as a percentage, such as `26 %`.

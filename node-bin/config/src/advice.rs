@@ -105,7 +105,10 @@ fn correct_number(flag: &Flag, text: &str) -> Option<String> {
     let text = text.replace([',', ' ', '\''], "");
     if flag.help.contains("in bytes") {
         // etcd's documentation writes 8GB to mean 8 GiB.
-        return lenient::size_with_kilo(&text, 1024).map(|bytes| bytes.to_string());
+        let text = text.to_ascii_lowercase();
+        let text = text.trim_suffix('b');
+        let binary_size = lenient::size(&format!("{text}i")).or_else(|| lenient::size(text));
+        return binary_size.map(|bytes| bytes.to_string());
     }
     let end = text
         .find(|c: char| !c.is_ascii_digit())

@@ -41,8 +41,6 @@ pub(crate) type YamlWarning = (usize, String);
 pub(crate) enum YamlError {
     #[error("line {0}: {1}")]
     Syntax(usize, String),
-    #[error("the file is not valid UTF-16")]
-    Utf16,
     #[error("nested too deeply")]
     TooDeep,
     #[error("too many values")]
@@ -101,23 +99,21 @@ fn unusual_space((number, line): (usize, &str)) -> Option<YamlWarning> {
 
 /// Decodes the file. Some Windows editors save UTF-16 with a byte order mark.
 fn decode_text(bytes: &[u8]) -> Result<String, YamlError> {
-    let text = match bytes {
-        [0xff, 0xfe, text @ ..] => String::from_utf16le(text).map_err(|_| YamlError::Utf16)?,
-        [0xfe, 0xff, text @ ..] => String::from_utf16be(text).map_err(|_| YamlError::Utf16)?,
-        _ => {
-            let text = String::from_utf8(bytes.to_vec());
-            text.map_err(|error| {
-                let valid = &bytes[..error.utf8_error().valid_up_to()];
-                let line = 1 + valid.iter().filter(|byte| **byte == b'\n').count();
-                syntax_error(line, "the text is not in UTF-8")
-            })?
-        }
-    };
+    let (text, encoding, has_errors) = encoding_rs::UTF_8.decode(bytes);
+    if has_errors {
+        let valid_lines = text
+            .lines()
+            .take_while(|line| !line.contains(char::REPLACEMENT_CHARACTER));
+        return Err(syntax_error(
+            valid_lines.count() + 1,
+            format!("the text is not in {}", encoding.name()),
+        ));
+    }
     let is_text =
         |line: &str| !line.contains(|c: char| c.is_control() && !"\t\r\n\u{85}".contains(c));
     match text.lines().position(|line| !is_text(line)) {
         Some(line) => Err(syntax_error(line + 1, "control characters are not allowed")),
-        None => Ok(text),
+        None => Ok(text.into_owned()),
     }
 }
 

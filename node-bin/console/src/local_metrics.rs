@@ -22,10 +22,7 @@ pub(crate) struct LocalMetrics {
 }
 
 pub(crate) fn unix_time() -> f64 {
-    SystemTime::UNIX_EPOCH
-        .elapsed()
-        .unwrap_or_default()
-        .as_secs_f64()
+    node_go::clock::unix_time().as_secs_f64()
 }
 
 impl LocalMetrics {

@@ -11,6 +11,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod clock;
 pub mod http;
 pub mod list;
 pub mod url;

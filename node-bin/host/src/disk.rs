@@ -16,6 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use procfs_core::{FromRead, process::Io};
 use rustix::{fs::statvfs, io::retry_on_intr, process::geteuid};
 
 /// ext4 keeps 2 % of its blocks for metadata, up to this many, and withholds them even from root.
@@ -117,10 +118,7 @@ fn read_proc_file(path: &str) -> String {
 /// Returns an upper bound on the bytes that this process has written to files since it started. The count also includes
 /// writes to sockets and pipes.
 fn bytes_written() -> u64 {
-    let counters = read_proc_file("/proc/self/io");
-    let mut lines = counters.lines();
-    let written = lines.find_map(|line| line.strip_prefix("wchar: ")?.parse().ok());
-    written.unwrap_or(0)
+    Io::from_file("/proc/self/io").map_or(0, |counters| counters.wchar)
 }
 
 #[cfg(target_os = "linux")]

@@ -3,7 +3,9 @@
 //! Every thread has a stack and an allocator cache, and every core adds buffers for reads in progress. A container with
 //! a small memory limit and no CPU limit sees all cores of its node, so sizing by cores alone would exhaust its memory.
 
-use std::{env, fs, thread::available_parallelism};
+use std::{env, thread::available_parallelism};
+
+use procfs_core::{FromRead, process::Status};
 
 use crate::memory;
 
@@ -31,9 +33,8 @@ pub fn lower_priority() {
 /// Returns whether it is safe to try `setpriority`. systemd kills a service that makes a filtered system call, and many
 /// hardened units filter this one (`~@resources`). A process cannot inspect its filter, so such a unit has to opt in.
 fn may_set_priority() -> bool {
-    let is_unfiltered = || {
-        fs::read_to_string("/proc/self/status").is_ok_and(|status| status.contains("\nSeccomp:\t0"))
-    };
+    let is_unfiltered =
+        || Status::from_file("/proc/self/status").is_ok_and(|status| status.seccomp == Some(0));
     let setting = env::var("NODE_BIN_SETPRIORITY").unwrap_or_default();
     match &*setting.to_ascii_lowercase() {
         "true" | "t" | "1" => true,

@@ -45,10 +45,7 @@ pub fn load(
 /// Logs each of the member's own certificates that is outside its validity period. Otherwise, the log would show only
 /// a "remote error", which seems to blame the other side. `prefix` is the common prefix of the files' flag names.
 pub fn log_invalid(tls: &Tls, prefix: &str) {
-    let now = SystemTime::UNIX_EPOCH
-        .elapsed()
-        .unwrap_or_default()
-        .as_secs();
+    let now = node_go::clock::unix_time().as_secs();
     for (file, validity) in tls.loaded_validity_periods() {
         let (state, advice) = if now > validity.not_after {
             ("has expired", "renew it; no restart is needed")

@@ -152,7 +152,7 @@ pub fn staged(config: &Config) -> io::Result<Option<Plan>> {
 
 /// Renames the staged recovery in `snap_dir`, so that it is never used. Returns its new path.
 pub fn set_aside(snap_dir: &Path) -> io::Result<PathBuf> {
-    let mut seconds = (SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()).as_secs();
+    let mut seconds = node_go::clock::unix_time().as_secs();
     let path = |seconds| snap_dir.join(format!("unused-recovery-{seconds}"));
     while exists(&path(seconds))? {
         seconds += 1;

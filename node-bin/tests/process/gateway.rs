@@ -157,7 +157,7 @@ impl Replay {
                 if index == 1 {
                     send_extra();
                 }
-                response.chunk().expect("the stream has ended")
+                response.line().expect("the stream has ended")
             });
             chunks.collect()
         };
@@ -281,5 +281,32 @@ fn a_web_page_reaches_the_gateway_only_from_a_listed_or_its_own_origin() {
         let actual = requests.map(|(host, origin)| put(&[("host", host), ("origin", origin)]));
         assert_eq!(actual, statuses, "{flag}");
         assert_eq!(put(&[("host", "named.example:1")]), 200, "a program");
+    }
+}
+
+/// Some clients parse each chunk as one JSON document.
+#[test]
+fn each_message_of_a_stream_is_one_chunk() {
+    use std::io::{BufRead, BufReader, Write};
+
+    let member = MemberProcess::start_in_temp_dir(&[]);
+    let mut socket = std::net::TcpStream::connect(("127.0.0.1", member.ports.client)).unwrap();
+    socket
+        .set_read_timeout(Some(crate::member::WAIT_TIMEOUT))
+        .unwrap();
+    let body = r#"{"create_request":{"key":"aw=="}}"#;
+    let length = body.len();
+    write!(
+        socket,
+        "POST /v3/watch HTTP/1.1\r\nhost: x\r\ncontent-length: {length}\r\n\r\n{body}"
+    )
+    .unwrap();
+    let mut lines = BufReader::new(socket).lines().map(Result::unwrap);
+    lines.find(String::is_empty);
+    for expected in ["created", "events", "events"] {
+        let [size, message, end] = [(); 3].map(|()| lines.next().unwrap());
+        assert_eq!(usize::from_str_radix(&size, 16), Ok(message.len() + 1));
+        assert!(message.contains(expected) && end.is_empty(), "{message}");
+        member.put("k", "v").unwrap();
     }
 }

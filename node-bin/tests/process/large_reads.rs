@@ -76,8 +76,7 @@ fn memory_use_does_not_grow_with_response_size() {
     let before = peak_memory(&member);
     let reads = json!({"success": vec![json!({"request_range": range_all_keys()}); 40]});
     let mut response = post(&member, "/v3/kv/txn", &reads);
-    let chunks = std::iter::from_fn(|| response.chunk());
-    let length: usize = chunks.map(|chunk| chunk.len()).sum();
+    let length = std::io::copy(&mut response.body, &mut std::io::sink()).unwrap() as usize;
     assert!(length > 40 * KEY_COUNT * VALUE_BYTES);
 
     let read = request::range("\0", "\x01");

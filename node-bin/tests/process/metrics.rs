@@ -147,7 +147,7 @@ fn generate_load(cluster: &Cluster, leader: &MemberProcess, pending: &mut Pendin
         r#"{"create_request":{"key":"aw=="}}{"progress_request":{}}"#,
     );
     if watch.status == 200 {
-        watch.chunk();
+        watch.line();
     }
     for size in [1, 100, 10_000, 100_000] {
         let _ = leader.put("k", &"v".repeat(size));

@@ -69,7 +69,7 @@ fn skipping_the_hash_check_is_not_advised_for_a_truncated_or_compressed_snapshot
     let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
     gzip.write_all(&snapshot).unwrap();
     for (bytes, cause) in [
-        (&gzip.finish().unwrap()[..], "compressed with gzip"),
+        (&gzip.finish().unwrap()[..], "decompress"),
         (&snapshot[..0], "is empty"),
         (&snapshot[..8192], "truncated"),
         (&snapshot[..8192 + 32], "truncated"),
@@ -132,7 +132,7 @@ fn a_certificate_that_is_skipped_in_a_bundle_is_reported() {
 }
 
 #[test]
-fn the_error_for_an_unreadable_tls_file_names_its_encoding() {
+fn the_error_for_an_unreadable_tls_file_names_the_expected_format() {
     let authority = Authority::new("ca");
     let utf16: Vec<u8> = authority
         .pem()
@@ -146,17 +146,17 @@ fn the_error_for_an_unreadable_tls_file_names_its_encoding() {
         (
             "ca.pem",
             &utf16,
-            "ca.pem holds no certificate in PEM form: the file contains UTF-16",
+            "ca.pem holds no certificate in PEM form; the file must be PEM in UTF-8",
         ),
         (
             "key.pem",
             &der,
-            "key.pem holds no private key in PEM form: the file contains binary data, such as DER",
+            "key.pem holds no private key in PEM form; the file must be PEM in UTF-8",
         ),
         (
             "crl.pem",
             &utf16,
-            "crl.pem cannot be used: the file contains UTF-16",
+            "crl.pem cannot be used: the file contains no complete CRL",
         ),
     ] {
         let files = TlsFiles::new(&authority, LEAF);

@@ -15,7 +15,7 @@ use crate::member::{MemberProcess, Ports, WAIT_TIMEOUT, command, eventually, get
 /// Returns a response and its decompressed body.
 fn get_gzip(port: u16, path: &str) -> (Response, Vec<u8>) {
     let mut response = send(port, "GET", path, &[("accept-encoding", "gzip")], "");
-    let mut decoder = GzDecoder::new(&mut response);
+    let mut decoder = GzDecoder::new(&mut response.body);
     let mut body = Vec::new();
     decoder.read_to_end(&mut body).unwrap();
     (response, body)

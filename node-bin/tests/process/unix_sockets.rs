@@ -1,11 +1,15 @@
 //! Tests of members on Unix sockets.
 
-use std::{fs, os::unix::net::UnixStream, path::Path};
+use std::{
+    fs,
+    io::{self, Write},
+    os::unix::net::UnixStream,
+    path::Path,
+};
 
 use kvstore::pb::etcdserverpb::MemberListRequest;
 use node_config::version::ANNOUNCED;
 use rustix::process::Signal;
-use testkit::http_client::exchange;
 
 use crate::{
     cluster::Cluster,
@@ -15,10 +19,11 @@ use crate::{
 
 /// Sends a request without a body to a socket. Returns the response body.
 fn get(socket: &Path, path: &str) -> String {
-    let stream = UnixStream::connect(socket).unwrap();
+    let mut stream = UnixStream::connect(socket).unwrap();
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
-    let response = exchange(stream, "GET", "x", path, &[], &[]);
-    response.unwrap().text()
+    write!(stream, "GET {path} HTTP/1.0\r\nhost: x\r\n\r\n").unwrap();
+    let response = io::read_to_string(stream).unwrap();
+    response.split_once("\r\n\r\n").unwrap().1.into()
 }
 
 #[test]

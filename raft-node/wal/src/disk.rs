@@ -50,7 +50,6 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
     /// Returns the free space of a directory's file system, if it is known.
-    #[doc(hidden)]
     fn free_bytes(&self, _dir: &Path) -> Option<u64> {
         None
     }

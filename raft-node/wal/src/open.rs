@@ -3,11 +3,9 @@
 //! Invariant: [`Wal::create`] is atomic, leaving either a complete log or none. [`Wal::open`] validates everything
 //! before it writes, and returns only durable data. etcd: server/storage/wal/wal.go, `Create`, `Open`, `ReadAll`.
 
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{path::Path, sync::Arc};
 
+use durable_files::with_suffix;
 use transport_core::raftpb::HardState;
 
 use super::{
@@ -139,12 +137,6 @@ impl Wal {
         };
         Ok((wal, replay))
     }
-}
-
-fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(suffix);
-    PathBuf::from(name)
 }
 
 /// Returns whether this name is ignored when checking that a directory is empty. Some file systems create `lost+found`

@@ -171,7 +171,6 @@ impl Snapshotter {
     }
 
     /// Returns the indexes in the names of the `.snap` files, newest first.
-    #[doc(hidden)]
     pub fn indexes(&self) -> Result<Vec<u64>, SnapError> {
         let names = self.list_with_suffix(".snap")?;
         Ok(names

@@ -215,7 +215,6 @@ impl Wal {
 
     /// Like [`Wal::append`] followed by [`Wal::sync`], but a crash leaves either all of the records or none. They go
     /// into a new segment before it gets its name. If the disk has no space for one, nothing is written.
-    #[doc(hidden)]
     pub fn append_atomically(
         &mut self,
         hard_state: &HardState,

@@ -15,6 +15,8 @@
 pub mod duration;
 mod grpc;
 mod quote;
+mod size;
 
 pub use grpc::grpc_code_name;
 pub use quote::{escaped, is_mark, is_printable, quoted, quoted_list, quoted_path};
+pub use size::bytes;

@@ -57,7 +57,6 @@ pub trait Connector: Send + Sync + 'static {
 
     /// Returns a connector whose connections originate from the given local address, or `None` if this connector cannot
     /// choose its address.
-    #[doc(hidden)]
     fn bound_to(&self, _local: IpAddr) -> Option<Arc<dyn Connector>> {
         None
     }

@@ -29,14 +29,12 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(30);
 const PROBE_PORT_DELIVERY_MAX: Duration = Duration::from_secs(2);
 
 /// Reports whether a connection's responses have reached its client.
-#[doc(hidden)]
 pub trait Delivery: Send + Sync {
     /// Returns how long data has been waiting for the client, or `None` if none is waiting.
     fn undelivered(&self) -> Option<Undelivered>;
 }
 
 /// How long data has been waiting for a client.
-#[doc(hidden)]
 #[derive(Clone, Copy)]
 pub struct Undelivered {
     /// The time since the delivery started.
@@ -46,7 +44,6 @@ pub struct Undelivered {
 }
 
 /// The state of a connection's output.
-#[doc(hidden)]
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum DeliveryState {
     /// No data is waiting for the client.
@@ -371,7 +368,6 @@ impl Drop for Permit {
 }
 
 /// A guard that marks a connection as in use until a response is complete.
-#[doc(hidden)]
 pub struct OpenRequest(Arc<Permit>);
 
 impl Drop for OpenRequest {

@@ -1,16 +1,14 @@
 //! Stores received databases in a directory, as etcd does.
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fs::File,
     io::{self, Write},
-    path::{Path, PathBuf},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    path::PathBuf,
+    sync::Arc,
     time::Instant,
 };
 
+use tempfile::TempPath;
 use transport_core::{
     failpoint,
     metrics::{Histogram, SharedRecorder},
@@ -29,8 +27,6 @@ use crate::observe::registry::{SNAP_DB_FSYNC_SECONDS, SNAP_DB_SAVE_SECONDS};
 /// etcd: server/etcdserver/api/snap/db.go, `SaveDBFrom`.
 pub struct SnapDir {
     dir: PathBuf,
-    /// Number of temporary files created so far, which is used to give each a unique name.
-    temp_file_count: AtomicU64,
     metrics: SaveMetrics,
 }
 
@@ -49,7 +45,6 @@ impl SnapDir {
         };
         SnapDir {
             dir: dir.into(),
-            temp_file_count: AtomicU64::new(0),
             metrics,
         }
     }
@@ -57,22 +52,6 @@ impl SnapDir {
     /// Name of the file for the snapshot at `index`.
     pub fn file_name(index: u64) -> String {
         format!("{index:016x}.snap.db")
-    }
-
-    fn create_temp_file(&self) -> io::Result<(PathBuf, File)> {
-        // Skip names left behind by an earlier process.
-        loop {
-            let number = self.temp_file_count.fetch_add(1, Ordering::Relaxed);
-            let path = self.dir.join(format!("tmp{}-{number}", std::process::id()));
-            let mut options = OpenOptions::new();
-            options.write(true).create_new(true);
-            #[cfg(unix)]
-            std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-            match options.open(&path) {
-                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                result => return Ok((path, result?)),
-            }
-        }
     }
 }
 
@@ -85,10 +64,13 @@ impl SnapshotSink for SnapDir {
                 "the snapshot has no index",
             ));
         }
-        let (temp_path, file) = self.create_temp_file()?;
+        let file = tempfile::Builder::new()
+            .prefix("tmp")
+            .tempfile_in(&self.dir)?;
+        let (file, temp_path) = file.into_parts();
         Ok(Box::new(DatabaseFile {
             target: self.dir.join(SnapDir::file_name(index)),
-            temp_file: TemporaryFile(Some(temp_path)),
+            temp_path,
             file,
             bytes_written: 0,
             started_at: Instant::now(),
@@ -105,23 +87,10 @@ impl SnapshotSink for SnapDir {
     }
 }
 
-/// Deletes the file when dropped, unless it was renamed.
-struct TemporaryFile(Option<PathBuf>);
-
-impl Drop for TemporaryFile {
-    fn drop(&mut self) {
-        if let Some(path) = self.0.take()
-            && let Err(error) = retry_on_interrupt(|| fs::remove_file(&path))
-        {
-            tracing::warn!(path = %path.display(), %error, "failed to remove temporary snapshot file");
-        }
-    }
-}
-
 /// A database that is being written.
 struct DatabaseFile {
     target: PathBuf,
-    temp_file: TemporaryFile,
+    temp_path: TempPath,
     file: File,
     bytes_written: u64,
     started_at: Instant,
@@ -139,43 +108,18 @@ impl SnapshotWriter for DatabaseFile {
         let sync_started = Instant::now();
         self.file.sync_all()?;
         self.metrics.fsync.record(sync_started.elapsed());
-        if !retry_on_interrupt(|| self.target.try_exists())?
-            && let Some(path) = &self.temp_file.0
-        {
-            retry_on_interrupt(|| fs::rename(path, &self.target))?;
-            self.temp_file.0 = None;
+        if !durable_files::exists(&self.target)? {
+            durable_files::rename(&self.temp_path, &self.target)?;
+            self.temp_path.disable_cleanup(true);
             failpoint!("snapDBRenameBeforeDirSync");
         }
+        failpoint!("snapDBDirSyncError", |text| {
+            return Err(io::Error::other(text));
+        });
         // Sync even if the file already existed, because its directory entry may not be durable yet.
-        sync_dir(self.target.parent().unwrap_or(Path::new(".")))?;
+        durable_files::sync_parent(&self.target)?;
         self.metrics.save.record(self.started_at.elapsed());
         Ok(self.bytes_written)
-    }
-}
-
-/// Syncs a directory to make its entries durable. Skipped on Windows, which cannot open a directory for syncing.
-fn sync_dir(dir: &Path) -> io::Result<()> {
-    if cfg!(windows) {
-        return Ok(());
-    }
-    failpoint!("snapDBDirSyncError", |text| {
-        return Err(io::Error::other(text));
-    });
-    use io::ErrorKind::{InvalidInput, Unsupported};
-    match File::open(dir)?.sync_all() {
-        // Some file systems, such as SMB and shared folders of virtual machines, cannot sync a directory.
-        Err(error) if matches!(error.kind(), InvalidInput | Unsupported) => Ok(()),
-        result => result,
-    }
-}
-
-/// Retries a system call that was interrupted by a signal, as can happen on network file systems.
-fn retry_on_interrupt<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    loop {
-        match call() {
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            result => return result,
-        }
     }
 }
 

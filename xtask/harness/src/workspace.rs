@@ -14,6 +14,9 @@ use std::{
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
+/// The commit of the last release. Its documented API must keep working, and its server must mix with the current one.
+pub const RELEASE_COMMIT: &str = "415b9fce";
+
 /// The cargo arguments that build an optimised simulator.
 pub const BUILD_SIMULATOR_ARGS: &str = "build --profile simulation --package simulator";
 

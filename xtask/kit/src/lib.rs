@@ -16,7 +16,6 @@ pub mod warnings;
 // `cargo xtask up` needs these too, and must not wait for the dependencies of this crate.
 pub use test_harness::{cluster, go_etcd, http_client, process, scrape, workspace};
 
-#[doc(hidden)]
 pub use kvstore_pb::etcdserverpb::InternalRaftRequest;
 
 /// A free port on 127.0.0.1 that no other test gets.

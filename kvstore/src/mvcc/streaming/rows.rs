@@ -16,7 +16,6 @@ use crate::{
 ///
 /// Invariant: copying them locks neither the key index nor the row cache, so a low-priority thread can do it without
 /// stalling writes when it is preempted.
-#[doc(hidden)]
 pub struct LocatedRows {
     pub(super) state: Arc<ReadState>,
     pub(super) field: u8,

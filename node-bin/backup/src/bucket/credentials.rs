@@ -11,6 +11,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+use configparser::ini::Ini;
 use object_store::{
     CredentialProvider, Error, RetryConfig,
     aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, AwsCredential, AwsCredentialProvider},
@@ -140,13 +141,14 @@ fn parse_keys(
 fn read_profile(path: &Path, profile: &str) -> Result<Arc<AwsCredential>, BackupError> {
     let heading = format!("[{profile}]");
     read_keys(path, |text| {
+        let mut ini = Ini::new_cs();
+        // A secret key may contain `#` and `;`.
+        ini.set_inline_comment_symbols(Some(&[]));
+        let sections = ini.read(text.to_string())?;
         let lookup = |name: &str| {
-            let lines = text.lines().map(str::trim);
-            let section = lines.skip_while(|line| *line != heading).skip(1);
-            let section = section.take_while(|line| !line.starts_with('['));
-            let mut settings = section.filter_map(|line| line.split_once('='));
-            let (_, value) = settings.find(|(key, _)| key.trim().eq_ignore_ascii_case(name))?;
-            Some(value.trim().to_owned()).filter(|value| !value.is_empty())
+            let mut settings = sections.get(profile)?.iter();
+            let (_, value) = settings.find(|(key, _)| key.eq_ignore_ascii_case(name))?;
+            value.clone().filter(|value| !value.is_empty())
         };
         let keys = parse_keys(lookup).map_err(|error| error.to_string())?;
         keys.ok_or_else(|| format!("{heading} needs aws_access_key_id and aws_secret_access_key"))

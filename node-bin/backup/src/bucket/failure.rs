@@ -20,6 +20,7 @@ use object_store::{
     Error, RetryError,
     client::{HttpError, HttpErrorKind},
 };
+use quick_xml::{Reader, escape::unescape, events::Event};
 
 /// Maximum length of an error message, which could otherwise include an entire error page.
 const TEXT_CHARS_MAX: usize = 500;
@@ -29,12 +30,13 @@ pub(super) fn classify_error(error: Error) -> io::Error {
         .and_then(|retry_error| Some((retry_error.status()?, retry_error.body())));
     let (kind, text) = if let Some((status, body)) = response {
         // The rest of the S3 response only echoes the request, possibly including its token.
-        let [code, message] = ["Code", "Message"].map(|tag| xml_element(body.unwrap_or(""), tag));
-        let text = match code {
+        let [code, message] =
+            ["Code", "Message"].map(|tag| xml_element(body.unwrap_or(""), tag).unwrap_or_default());
+        let text = match &*code {
             "" => format!("the server returned {status}"),
             _ => format!("the server returned {} {code}: {message}", status.as_u16()),
         };
-        (error_kind(status.as_u16(), code), text)
+        (error_kind(status.as_u16(), &code), text)
     } else if let Some(http_error) = find_cause::<HttpError>(&error) {
         let kind = match http_error.kind() {
             HttpErrorKind::InvalidRequest => ErrorKind::InvalidInput,
@@ -101,8 +103,17 @@ fn find_cause<T: StdError + 'static>(error: &Error) -> Option<&T> {
     chain.find_map(|error| error.downcast_ref())
 }
 
-/// Returns the text of an XML element, or an empty string if it is absent.
-pub(super) fn xml_element<'a>(xml: &'a str, tag: &str) -> &'a str {
-    let rest = xml.split_once(&format!("<{tag}>")).unwrap_or_default().1;
-    rest.split_once('<').unwrap_or_default().0
+/// Returns the text of the first XML element with this name.
+pub(super) fn xml_element(xml: &str, tag: &str) -> Option<String> {
+    let mut reader = Reader::from_str(xml);
+    loop {
+        match reader.read_event().ok()? {
+            Event::Start(start) if start.name().0 == tag => {
+                let text = reader.read_text(start.name()).ok()?;
+                return Some(unescape(&text).ok()?.into_owned());
+            }
+            Event::Eof => return None,
+            _ => {}
+        }
+    }
 }

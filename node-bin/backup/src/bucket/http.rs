@@ -25,6 +25,7 @@ use transport_http::{
     net::{Connector, PeerUrl},
     tls::{Tls, TlsConnector, TlsSettings},
 };
+use url::Url;
 
 use super::listing::{is_listing, without_invalid_names};
 
@@ -231,17 +232,10 @@ fn http_error(kind: HttpErrorKind, url: &PeerUrl, reason: &dyn fmt::Display) -> 
 
 /// Parses `http://host` or `https://host`, with or without a port.
 pub(super) fn parse_origin(origin: &str) -> Option<PeerUrl> {
-    let port = default_port(origin)?;
-    let url = PeerUrl::parse(origin).or_else(|_| PeerUrl::parse(&format!("{origin}{port}")));
-    url.ok()
-}
-
-pub(super) fn default_port(origin: &str) -> Option<&'static str> {
-    match origin.split_once("://")?.0 {
-        "http" => Some(":80"),
-        "https" => Some(":443"),
-        _ => None,
-    }
+    let url = Url::parse(origin).ok()?;
+    let is_origin = url.as_str() == url.origin().ascii_serialization() + "/";
+    let port = url.port_or_known_default().filter(|_| is_origin)?;
+    PeerUrl::parse(&format!("{}://{}:{port}", url.scheme(), url.host_str()?)).ok()
 }
 
 impl HttpConnector for Client {

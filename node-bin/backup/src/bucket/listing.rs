@@ -25,7 +25,7 @@ pub fn without_invalid_names(page: &str) -> String {
         && let Some((object, after)) = after.split_once(END)
     {
         filtered += before;
-        if is_valid(xml_element(object, "Key")) {
+        if xml_element(object, "Key").is_some_and(|name| is_valid(&name)) {
             filtered.extend([START, object, END]);
         }
         rest = after;
@@ -33,18 +33,10 @@ pub fn without_invalid_names(page: &str) -> String {
     filtered + rest
 }
 
-/// Returns whether `name`, which is still XML-escaped, is a valid `object_store` path.
+/// Returns whether `name` is a valid `object_store` path.
 fn is_valid(name: &str) -> bool {
-    let has_escaped_control = name.split("&#").skip(1).any(|reference| {
-        let number = reference.split(';').next().unwrap_or_default();
-        let code = match number.strip_prefix('x') {
-            Some(hex) => u8::from_str_radix(hex, 16),
-            None => number.parse(),
-        };
-        code.is_ok_and(|code| code.is_ascii_control())
-    });
     // Parsing would drop a trailing slash, and so turn a directory marker into the name of an object.
-    !has_escaped_control && !name.ends_with('/') && Path::parse(name).is_ok()
+    !name.ends_with('/') && Path::parse(name).is_ok()
 }
 
 #[cfg(test)]

@@ -1,20 +1,19 @@
 //! Validates environment variable values.
 
-use super::{
-    Environment,
-    http::{default_port, parse_origin},
-};
+use url::Url;
+
+use super::{Environment, http::parse_origin};
 use crate::error::BackupError;
 
 /// Normalises an endpoint for signing: lower case, and without a default port.
 pub(super) fn normalize_origin(variable: &'static str, text: &str) -> Result<String, BackupError> {
-    let text = text.trim_end_matches('/').to_ascii_lowercase();
-    let port = parse_origin(&text).and(default_port(&text));
-    let port = port.ok_or(BackupError::Variable(
+    let text = text.trim_end_matches('/');
+    let url = parse_origin(text).and(Url::parse(text).ok());
+    let url = url.ok_or(BackupError::Variable(
         variable,
         "must be http:// or https://, a host, and an optional port",
     ))?;
-    Ok(text.trim_suffix(port).into())
+    Ok(url.origin().ascii_serialization())
 }
 
 /// Normalises an endpoint like [`normalize_origin`], but allows a path, which is kept as it is.

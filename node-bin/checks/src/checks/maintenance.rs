@@ -180,17 +180,18 @@ pub(super) fn backup(cluster: &Cluster, collector: &mut Collector) {
     });
     if is_recent {
         collector.incomplete_reasons.clear();
+        collector.members_without_data.clear();
     } else if !undated_backups.is_empty() {
         collector.mark_incomplete(format!(
             "snapshots were saved ({}), but the metrics do not show when",
             list(undated_backups)
         ));
-    } else if collector.incomplete_reasons.is_empty() && min_uptime <= limits::BACKUP {
+    } else if collector.incomplete_reason().is_none() && min_uptime <= limits::BACKUP {
         collector.mark_incomplete(format!(
             "a member has been running for less than {}",
             time(limits::BACKUP)
         ));
-    } else if collector.incomplete_reasons.is_empty() && min_uptime.is_finite() {
+    } else if collector.incomplete_reason().is_none() && min_uptime.is_finite() {
         collector
             .add_finding(Warning, format!("no backup has been taken for {}", time(min_uptime)))
             .explain("No member has sent a snapshot to a client since it started. Disk-level backups cannot be detected.")

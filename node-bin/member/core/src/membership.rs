@@ -143,10 +143,7 @@ impl MembershipBackend for RunningMember {
     ) -> Result<(Member, Vec<Member>)> {
         self.check_reconfig(|voters| rules::check_can_add(voters, is_learner))?;
         let peer_urls: Vec<String> = peer_urls.iter().map(ToString::to_string).collect();
-        let now = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default()
-            .as_secs();
+        let now = node_go::clock::unix_time().as_secs();
         let id = MemberId::derive(&peer_urls, "", Some(now));
         let member = Member {
             id,

@@ -146,12 +146,11 @@ impl ClusterClient {
                 .get(&format!("{url}{NODE_BIN_PATH}"), self.dial_timeout)
                 .await;
             let is_empty = response.is_ok_and(|response| {
-                // Earlier releases do not send the cluster ID.
                 let id = response.headers().get(CLUSTER_ID);
                 match cluster {
                     Some(cluster) => {
                         response.status() == StatusCode::NO_CONTENT
-                            && id.is_none_or(|id| *id == cluster.to_string())
+                            && id.is_some_and(|id| *id == cluster.to_string())
                     }
                     None => {
                         [StatusCode::NO_CONTENT, StatusCode::CONFLICT].contains(&response.status())

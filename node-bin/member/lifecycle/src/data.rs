@@ -34,8 +34,4 @@ pub enum Cause {
     Empty,
     /// A file is missing or fails its integrity checks.
     Corrupt,
-    /// The cluster relies on entries that this member does not have. This does not trigger self-healing.
-    Lost,
-    /// The member's hash differs from the majority's. This does not trigger self-healing.
-    Differs,
 }

@@ -83,7 +83,7 @@ impl HealingRecord {
 }
 
 pub(super) fn unix_now() -> u64 {
-    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+    node_go::clock::unix_time().as_secs()
 }
 
 /// A file's path with its device, inode, size and mtime. The device is included because files on two freshly created

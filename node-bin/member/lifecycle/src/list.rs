@@ -196,12 +196,13 @@ impl ListFile {
             }
         };
         let bytes = read.map_err(|error| self.unusable_message(error))?;
-        if bytes.contains(&0) {
+        // Invalid bytes do no harm in a comment, and are rejected in an entry.
+        let (text, ..) = encoding_rs::UTF_8.decode(&bytes);
+        // After a crash, zeros can stand for the rest of the file.
+        if text.contains('\0') {
             return Err(self.unusable_message("the file is not UTF-8 text"));
         }
-        // Another encoding does no harm in a comment, and is rejected in an entry.
-        let list = MemberList::parse(&String::from_utf8_lossy(&bytes))
-            .map_err(|error| self.unusable_message(error))?;
+        let list = MemberList::parse(&text).map_err(|error| self.unusable_message(error))?;
         Ok(Arc::new(list))
     }
 

@@ -97,13 +97,10 @@ pub(super) struct MemberState {
     /// The members that have acknowledged no entry to this leader.
     pub unheard: Vec<u64>,
     pub database_bytes: u64,
-    /// See [`membership_index`]. Version 0.1.2 sends neither this field nor the following ones.
-    #[serde(default)]
+    /// See [`membership_index`].
     pub membership_index: u64,
     /// Whether no other cluster holds it back, so that it may be admitted at any moment.
-    #[serde(default)]
     pub is_unopposed: bool,
-    #[serde(default)]
     pub conflicts: Conflicts,
 }
 

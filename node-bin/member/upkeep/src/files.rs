@@ -91,7 +91,7 @@ pub async fn rescue(member: &RunningMember, reason: String) -> String {
 
 /// Writes the database as a snapshot file, including its checksum.
 fn save(config: &Config, reader: &Reader) -> Result<PathBuf, Box<dyn Error + Send + Sync>> {
-    let seconds = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
+    let seconds = node_go::clock::unix_time().as_secs();
     let path = config
         .data_dir
         .join(format!("{RESCUED_PREFIX}{seconds}.db"));

@@ -38,7 +38,7 @@ use transport_core::MemberId;
 
 use self::{
     ages::AgesFile,
-    largest::{format_size, largest_prefixes},
+    largest::largest_prefixes,
     peer_kinds::PeerKinds,
     rules::{Limits, ROUTINE_DEFRAG_DELAY_MAX, Rules, SpaceUsage, Step},
 };
@@ -194,7 +194,7 @@ impl SpaceTask {
             Some(Step::Disarm(alarm_duration)) if self.disarm(member.id()).await? => {
                 let alarm_duration =
                     Duration::from_secs((alarm_duration / member.config.upkeep_speed).as_secs());
-                let size = format_size(usage.size);
+                let size = go_fmt::bytes(usage.size);
                 let rejected_for = duration::format(alarm_duration);
                 tracing::info!(size, refused_for = rejected_for, "cleared the space alarm");
             }
@@ -286,12 +286,12 @@ impl SpaceTask {
     }
 
     fn start_defrag(&mut self, reason: &str, usage: SpaceUsage) {
-        let quota = self.limits.quota.map(format_size);
-        let in_use = format_size(usage.in_use);
+        let quota = self.limits.quota.map(go_fmt::bytes);
+        let in_use = go_fmt::bytes(usage.in_use);
         let free = usage.size.saturating_sub(usage.in_use);
         tracing::info!(
             reason,
-            size = format_size(usage.size),
+            size = go_fmt::bytes(usage.size),
             in_use,
             quota,
             "shrinking the database"
@@ -375,8 +375,8 @@ impl SpaceTask {
         if !is_mostly_live {
             (_, largest) = ranked_by(|sizes| sizes.history_bytes).await?;
         }
-        let live = format_size(bytes);
-        let history = format_size(usage.in_use.saturating_sub(bytes));
+        let live = go_fmt::bytes(bytes);
+        let history = go_fmt::bytes(usage.in_use.saturating_sub(bytes));
         let hint = "run `etcdctl du` for details";
         if is_mostly_live {
             tracing::error!(live, largest, hint, "live data fills the quota");

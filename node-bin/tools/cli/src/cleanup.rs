@@ -14,6 +14,7 @@ use std::{
 };
 
 use futures_util::future::select_all;
+use procfs_core::{FromRead, process::Status};
 use tokio::{
     runtime::Builder,
     signal::unix::{SignalKind, signal},
@@ -71,10 +72,7 @@ impl Drop for Cleanup {
 fn fatal_signals() -> Vec<SignalKind> {
     let bit = |kind: SignalKind| 1u64 << (kind.as_raw_value() - 1);
     let ignored = if cfg!(target_os = "linux") {
-        let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-        mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
-            .unwrap_or(u64::MAX)
+        Status::from_file("/proc/self/status").map_or(u64::MAX, |status| status.sigign)
     } else if io::stdout().is_terminal() {
         0
     } else {

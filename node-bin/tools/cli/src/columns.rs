@@ -3,6 +3,9 @@
 //! Invariant: no line is wider than the terminal. Nothing is shortened if the output is not a terminal.
 
 use console::Term;
+pub(crate) use textwrap::core::display_width;
+use textwrap::{Options, WordSplitter};
+use unicode_width::UnicodeWidthChar;
 
 const GAP: usize = 2;
 /// Indentation of the continuation lines of a row.
@@ -72,16 +75,14 @@ pub fn table(rows: &[Vec<String>], numeric_columns: usize, width: usize) -> Stri
 
 /// Wraps a paragraph between words.
 pub fn paragraph(text: &str, width: usize) -> String {
-    let mut lines: Vec<String> = Vec::new();
-    for word in text.split(' ') {
-        match lines.last_mut() {
-            Some(line) if display_width(line) + display_width(word) < width => {
-                *line += &format!(" {word}")
-            }
-            _ => lines.push(shorten(word, width)),
-        }
-    }
-    lines.join("\n") + "\n"
+    let words: Vec<_> = text.split(' ').map(|word| shorten(word, width)).collect();
+    textwrap::fill(&words.join(" "), wrap_options(width)) + "\n"
+}
+
+/// Breaks lines only at spaces, so that keys, paths and flags stay intact.
+pub(crate) fn wrap_options<'a>(width: usize) -> Options<'a> {
+    let options = Options::new(width).break_words(false);
+    options.word_splitter(WordSplitter::NoHyphenation)
 }
 
 /// Omits the middle of a text that is too wide, because keys differ at both ends.
@@ -91,7 +92,7 @@ pub fn shorten(text: &str, width: usize) -> String {
     }
     let fitting_bytes = |chars: &mut dyn Iterator<Item = char>, available: usize| -> usize {
         let lengths = chars.scan(available, |available, char| {
-            *available = available.checked_sub(char_width(char))?;
+            *available = available.checked_sub(char.width().unwrap_or(0))?;
             Some(char.len_utf8())
         });
         lengths.sum()
@@ -99,15 +100,6 @@ pub fn shorten(text: &str, width: usize) -> String {
     let head = fitting_bytes(&mut text.chars(), width / 2);
     let tail = fitting_bytes(&mut text.chars().rev(), (width - 1) / 2);
     format!("{}…{}", &text[..head], &text[text.len() - tail..])
-}
-
-pub(crate) fn display_width(text: &str) -> usize {
-    text.chars().map(char_width).sum()
-}
-
-/// An upper bound. All double-width characters are at U+1100 or above.
-fn char_width(char: char) -> usize {
-    1 + usize::from(char >= '\u{1100}' && !matches!(char, '…' | '█'))
 }
 
 #[cfg(test)]

@@ -4,21 +4,15 @@ use std::iter;
 
 /// Quotes a text as one shell word, replacing control characters with `?`.
 pub fn for_shell(word: &str) -> String {
-    let is_plain = |ch: char| ch.is_ascii_alphanumeric() || "-_./:=,@".contains(ch);
-    match word.chars().all(is_plain) {
-        true => word.into(),
-        false => format!(
-            "'{}'",
-            word.replace(char::is_control, "?").replace('\'', r"'\''")
-        ),
-    }
+    // Only a NUL character cannot be quoted.
+    let word = word.replace(char::is_control, "?");
+    shlex::try_quote(&word).unwrap_or_default().into_owned()
 }
 
 /// Quotes arbitrary bytes as one shell word. Anything but printable ASCII needs the `$'…'` syntax of bash and zsh.
 pub fn bytes_for_shell(bytes: &[u8]) -> String {
     let is_printable = |byte: &u8| (b' '..=b'~').contains(byte);
     match bytes {
-        [] => "''".into(),
         _ if bytes.iter().all(is_printable) => for_shell(&String::from_utf8_lossy(bytes)),
         _ => format!("$'{}'", bytes.escape_ascii()),
     }
@@ -129,7 +123,7 @@ mod tests {
         for (bytes, expected) in [
             (&b"/config/"[..], "/config/"),
             (b"", "''"),
-            (b"a b$'", r"'a b$'\'''"),
+            (b"a b$'", r#"'a b$'"'""#),
             (b"\x1b[2J\xff'\n", r"$'\x1b[2J\xff\'\n'"),
         ] {
             assert_eq!(bytes_for_shell(bytes), expected);

@@ -2,7 +2,7 @@
 //!
 //! The checksum is at the end of the file, so a truncated or compressed snapshot first fails as one without a checksum.
 
-use std::{fs::File, io::Read, path::Path};
+use std::path::Path;
 
 use kvstore::{
     backend::BackendError,
@@ -20,11 +20,6 @@ pub fn explain(error: &OfflineError, path: &Path) -> String {
 /// Returns what is wrong with the file, if that is more specific than `error`.
 pub fn cause(error: &OfflineError, path: &Path) -> Option<String> {
     let name = path.display();
-    if let Some(tool) = compression(path) {
-        return Some(format!(
-            "{name} is compressed with {tool}; decompress it first"
-        ));
-    }
     let detail = match error {
         // A pipe has no length, and cannot be read again.
         _ if !path.is_file() => return None,
@@ -37,26 +32,11 @@ pub fn cause(error: &OfflineError, path: &Path) -> Option<String> {
                 source: BackendError::Damaged(reason),
                 ..
             }) => reason,
-            Err(other) => return Some(other.to_string()),
+            Err(other) => other.to_string(),
         },
         _ => return None,
     };
     Some(format!(
-        "{name} is not a valid snapshot: {detail}; copy it again from its source, or use another snapshot"
+        "{name} is not a valid snapshot: {detail}; decompress it if it is compressed, copy it again from its source, or use another snapshot"
     ))
-}
-
-/// Recognizes the formats in which backups are commonly stored.
-fn compression(path: &Path) -> Option<&'static str> {
-    let mut magic = [0; 4];
-    // Reopening a named pipe would block.
-    let mut file = path.is_file().then(|| File::open(path))?.ok()?;
-    file.read_exact(&mut magic).ok()?;
-    match &magic {
-        [0x1f, 0x8b, ..] => Some("gzip"),
-        [0x28, 0xb5, 0x2f, 0xfd] => Some("zstd"),
-        [0xfd, b'7', b'z', b'X'] => Some("xz"),
-        [b'P', b'K', 3, 4] => Some("zip"),
-        _ => None,
-    }
 }

@@ -5,7 +5,7 @@
 use std::io::{self, Write};
 
 use crate::{
-    columns::{display_width, output_width},
+    columns::{display_width, output_width, wrap_options},
     values,
 };
 
@@ -52,21 +52,10 @@ fn wrap_lines(text: &str, width: usize) -> String {
 
 /// Wraps a paragraph that follows a label, and indents further lines by the label's width.
 pub fn hanging_indent(label: &str, paragraph: &str, width: usize) -> String {
-    let indent = display_width(label);
-    let mut text = label.to_owned();
-    let mut column = indent;
-    for word in paragraph.split_ascii_whitespace() {
-        if column > indent && column + 1 + display_width(word) > width {
-            text += &format!("\n{:indent$}", "");
-            column = indent;
-        } else if column > indent {
-            text.push(' ');
-            column += 1;
-        }
-        text += word;
-        column += display_width(word);
-    }
-    text
+    let indent = " ".repeat(display_width(label));
+    let words: Vec<_> = paragraph.split_ascii_whitespace().collect();
+    let options = wrap_options(width).initial_indent(label);
+    textwrap::fill(&words.join(" "), options.subsequent_indent(&indent))
 }
 
 #[cfg(test)]

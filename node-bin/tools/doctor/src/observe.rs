@@ -72,8 +72,7 @@ pub fn reason(error: &Error) -> String {
 }
 
 fn unix_time() -> f64 {
-    let now = SystemTime::UNIX_EPOCH.elapsed();
-    now.unwrap_or_default().as_secs_f64()
+    node_go::clock::unix_time().as_secs_f64()
 }
 
 impl Observer<'_> {

@@ -254,10 +254,7 @@ pub(crate) fn format_kvs<'a>(
             .skip(values_only.into())
         {
             if is_hex {
-                text.extend(
-                    part.iter()
-                        .flat_map(|byte| format!("\\x{byte:02x}").into_bytes()),
-                );
+                text.extend(kvstore::pb::key_text::hex(part).bytes());
             } else {
                 text.extend_from_slice(part);
             }

@@ -93,15 +93,6 @@ impl Survivor {
                 self.settings.dir.display()
             )));
         }
-        if let Some(legacy_report) = reports
-            .iter()
-            .find(|report| report.last_term == 0 && report.applied > 0)
-        {
-            return Err(StartError::Settings(format!(
-                "member {} may have a newer log, but its release does not report its last index; upgrade it first",
-                legacy_report.id
-            )));
-        }
         let last_index = self.log.last_index();
         let local_position = (self.log.term(last_index).unwrap_or_default(), last_index);
         let log_position = |report: &&StatusReport| (report.last_term, report.last_index);

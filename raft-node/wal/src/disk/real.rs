@@ -10,6 +10,7 @@ use std::{
     sync::atomic::{AtomicBool, Ordering::Relaxed},
 };
 
+use durable_files::retry_on_eintr;
 use rustix::{
     fs::{FallocateFlags, FlockOperation, fallocate, flock},
     io::{Errno, retry_on_intr},
@@ -19,17 +20,6 @@ use super::{Access, Disk, DiskFile, parent};
 
 const FILE_MODE: u32 = 0o600;
 const DIR_MODE: u32 = 0o700;
-
-/// Retries a system call that fails with `EINTR`, which can happen to any call on network file systems and FUSE. The
-/// standard library only retries open, sync, truncate, and its read-exact and write-all methods.
-fn retry_on_eintr<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    loop {
-        match call() {
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            result => return result,
-        }
-    }
-}
 
 /// The operating system's file system.
 #[derive(Clone, Copy, Debug, Default)]
@@ -102,12 +92,7 @@ impl Disk for RealDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        use io::ErrorKind::{InvalidInput, Unsupported};
-        match File::open(dir)?.sync_all() {
-            // Some file systems, such as SMB and virtual machine shared folders, cannot sync a directory.
-            Err(error) if matches!(error.kind(), InvalidInput | Unsupported) => Ok(()),
-            result => result,
-        }
+        durable_files::sync_dir(dir)
     }
 }
 

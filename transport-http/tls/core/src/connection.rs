@@ -74,7 +74,6 @@ impl TlsConnector {
 
     /// Returns the validity period of the certificate that `url` presents, even if the handshake then fails. The
     /// certificate may be untrusted. The caller is responsible for the timeout.
-    #[doc(hidden)]
     pub async fn peer_certificate_validity(
         &self,
         url: &PeerUrl,
@@ -85,7 +84,6 @@ impl TlsConnector {
     }
 
     /// Returns the connector's own TLS configuration.
-    #[doc(hidden)]
     pub fn tls(&self) -> &Tls {
         &self.tls
     }

@@ -14,7 +14,6 @@ use super::{
         without_leading_zeros,
     },
     error::ParseError,
-    pem::SkipReason,
 };
 
 const PEM_BEGIN: &str = "-----BEGIN X509 CRL";
@@ -51,9 +50,6 @@ impl RevokedSerials {
         let text = String::from_utf8_lossy(file);
         let expected = text.matches(PEM_BEGIN).count();
         if expected == 0 {
-            if SkipReason::from_encoding(file) == Some(SkipReason::Utf16) {
-                return Err(ParseError::Utf16);
-            }
             let first = DerReader(file).read(SEQUENCE);
             return Err(
                 match first.and_then(|list| RevokedSerials::default().add_list(list)) {

@@ -30,13 +30,17 @@ pub(super) enum ParseError {
     Der(x509_cert::der::Error),
     #[error("a PEM block is damaged or incomplete")]
     Pem,
-    #[error("the file contains no complete CRL in DER or PEM format")]
+    #[error(
+        "the file contains no complete CRL in DER or PEM format; PEM must be UTF-8, not UTF-16"
+    )]
     NoCrl,
-    #[error("the file contains UTF-16 text; save it as UTF-8 without a byte order mark")]
-    Utf16,
     #[error("the file mixes DER and PEM; convert all CRLs to one format with `openssl crl`")]
     MixedCrls,
 }
+
+/// The expected format of a certificate or key file, and the usual mistakes.
+pub(crate) const PEM_FORMAT: &str = "the file must be PEM in UTF-8, with each BEGIN and END line on its own and not \
+    indented; remove any byte order mark, and convert UTF-16, DER or PKCS #12 first";
 
 /// An error in the TLS settings or files.
 #[derive(Debug, thiserror::Error)]
@@ -115,7 +119,7 @@ pub enum TlsError {
         limit: u64,
     },
     /// The file has no certificate.
-    #[error("{path} holds no certificate in PEM form")]
+    #[error("{path} holds no certificate in PEM form; {PEM_FORMAT}")]
     NoCertificate {
         /// The file.
         path: String,
@@ -129,7 +133,7 @@ pub enum TlsError {
         reason: String,
     },
     /// The file has no private key.
-    #[error("{path} holds no private key in PEM form")]
+    #[error("{path} holds no private key in PEM form; {PEM_FORMAT}")]
     NoKey {
         /// The file.
         path: String,
@@ -201,16 +205,5 @@ pub enum TlsError {
         path: String,
         /// The underlying I/O error.
         source: io::Error,
-    },
-    /// The certificate or key is present, but in a form that cannot be read.
-    #[doc(hidden)]
-    #[error("{path} holds no {wanted} in PEM form: {reason}")]
-    NotPem {
-        /// The file.
-        path: String,
-        /// What the file should contain.
-        wanted: &'static str,
-        /// The form that was found, and how to convert it.
-        reason: String,
     },
 }

@@ -6,7 +6,7 @@ use rustls::{
     ClientConfig, ServerConfig,
     client::Resumption,
     crypto::CryptoProvider,
-    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+    pki_types::CertificateDer,
     server::{NoServerSessionStorage, danger::ClientCertVerifier},
     sign::{CertifiedKey, SingleCertAndKey},
 };
@@ -14,9 +14,9 @@ use rustls::{
 use super::{
     authorities::Authorities,
     certificate::{CertificateNames, public_key},
-    error::TlsError,
+    error::{PEM_FORMAT, TlsError},
     fields::ParsedCertificate,
-    pem::{Block, PemFile, SkipReason},
+    pem::{Block, PemFile},
     private_key::{KeyError, PrivateKey},
     read,
     revocation::RevocationFile,
@@ -108,8 +108,8 @@ impl FileContents {
     pub(super) fn warn_about_skipped_blocks(&self) {
         for (path, bytes) in &self.0 {
             let pem = PemFile::read(bytes);
-            if let Some(reason) = pem.skip_reason {
-                tracing::warn!(path = %path.display(), %reason, "skipped a part of a PEM file");
+            if pem.has_skipped_content {
+                tracing::warn!(path = %path.display(), reason = PEM_FORMAT, "skipped a part of a PEM file");
             }
             let blocks = pem.corrupt_blocks;
             if blocks > 0 {
@@ -304,18 +304,7 @@ fn certificate_error(path: &str, reason: impl ToString) -> TlsError {
 
 /// The chain in a certificate file.
 fn certificates(path: &str, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    certificates_in(path, bytes, |block| block.is_certificate()).or_else(|error| {
-        // Fall back to the PEM reader in rustls, so that files that release 0.1.1 accepted still load. That reader
-        // tolerates text after an END line, for example.
-        let chain: Vec<_> = CertificateDer::pem_slice_iter(bytes)
-            .map_while(Result::ok)
-            .collect();
-        if chain.is_empty() {
-            Err(error)
-        } else {
-            Ok(chain)
-        }
-    })
+    certificates_in(path, bytes, |block| block.is_certificate())
 }
 
 /// Parses the certificates in a CA file. etcd ignores PEM labels in this file, so blocks labelled `X509 CERTIFICATE`,
@@ -340,8 +329,6 @@ fn certificates_in(
     } else if pem.corrupt_blocks > 0 {
         let reason = "its PEM block is damaged; check the base64, and that BEGIN and END are on lines of their own";
         Err(certificate_error(path, reason))
-    } else if let Some(reason) = pem.skip_reason {
-        Err(not_pem(path, "certificate", reason))
     } else {
         let path = path.to_owned();
         Err(TlsError::NoCertificate { path })
@@ -349,34 +336,9 @@ fn certificates_in(
 }
 
 fn key_block<'a>(path: &str, bytes: &'a [u8]) -> Result<Block<'a>, TlsError> {
-    let pem = PemFile::read(bytes);
-    let mut blocks = pem.blocks.into_iter();
-    // Fall back to the PEM reader in rustls, so that key files that release 0.1.1 accepted still load.
-    let parse_with_rustls = || {
-        let der = PrivateKeyDer::from_pem_slice(bytes)
-            .ok()?
-            .secret_der()
-            .to_vec();
-        Some(Block {
-            label: b"PRIVATE KEY",
-            der,
-        })
-    };
-    blocks
-        .find(Block::is_private_key)
-        .or_else(parse_with_rustls)
-        .ok_or_else(|| match pem.skip_reason {
-            Some(reason) => not_pem(path, "private key", reason),
-            None => TlsError::NoKey { path: path.into() },
-        })
-}
-
-fn not_pem(path: &str, wanted: &'static str, reason: SkipReason) -> TlsError {
-    TlsError::NotPem {
-        path: path.into(),
-        wanted,
-        reason: reason.to_string(),
-    }
+    let mut blocks = PemFile::read(bytes).blocks.into_iter();
+    let block = blocks.find(Block::is_private_key);
+    block.ok_or_else(|| TlsError::NoKey { path: path.into() })
 }
 
 /// Both PEM forms of an encrypted key contain this word.

@@ -55,7 +55,6 @@ mod verify;
 
 // Hidden because this module exposes a type from a dependency.
 // For the server and its tools only.
-#[doc(hidden)]
 pub use self::validity::ValidityPeriod;
 pub use self::{
     connection::{SecureConnection, TlsAcceptor, TlsConnector},

@@ -11,9 +11,6 @@ use rustls::pki_types::{PrivatePkcs8KeyDer, pem::PemObject};
 const BEGIN: &[u8] = b"-----BEGIN ";
 const END: &[u8] = b"-----END ";
 const DASHES: &[u8] = b"-----";
-const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
-/// Part of a BEGIN line in UTF-16 of either byte order.
-const UTF16_BEGIN: &[u8] = b"-\0B\0E\0G\0I\0N";
 
 /// The blocks of a PEM file. Text between the blocks is ignored.
 #[derive(Default)]
@@ -21,54 +18,16 @@ pub(super) struct PemFile<'a> {
     pub(super) blocks: Vec<Block<'a>>,
     /// Number of blocks that were skipped because of invalid base64, or a missing or mismatched END line.
     pub(super) corrupt_blocks: usize,
-    /// Why a part of the file that looks like a certificate or a key was taken for text between the blocks.
-    pub(super) skip_reason: Option<SkipReason>,
+    /// Whether the text between the blocks looks like a certificate or a key in some other form.
+    pub(super) has_skipped_content: bool,
 }
 
-/// A form in which neither Go nor this reader finds a block. Each message ends with the fix.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum SkipReason {
-    #[error("a byte order mark precedes a BEGIN line; save the file as UTF-8 without one")]
-    ByteOrderMark,
-    #[error(
-        "a BEGIN line is indented or follows other text; start every line of the block in the first column"
-    )]
-    Indented,
-    #[error("the file contains UTF-16 text; save it as UTF-8 without a byte order mark")]
-    Utf16,
-    #[error(
-        "the file contains binary data, such as DER or PKCS #12; convert it to PEM with `openssl x509`, `openssl pkey` \
-         or `openssl pkcs12`"
-    )]
-    Der,
-}
-
-impl SkipReason {
-    /// Examines the encoding of a file. Another encoding can start anywhere, because bundles are made by appending.
-    pub(super) fn from_encoding(file: &[u8]) -> Option<SkipReason> {
-        // A SEQUENCE of 128 bytes or more, which is never valid UTF-8, or a short key with its version number.
-        let is_der =
-            |bytes: &[u8]| matches!(bytes, [0x30, 0x81..=0x83, ..] | [0x30, _, 0x02, 0x01]);
-        if contains(file, UTF16_BEGIN) {
-            Some(SkipReason::Utf16)
-        } else {
-            file.windows(4).any(is_der).then_some(SkipReason::Der)
-        }
-    }
-
-    /// Examines a line outside of any block. A block that is commented out with `#` was disabled on purpose.
-    fn from_line(line: &[u8]) -> Option<SkipReason> {
-        let without_bom = line.strip_prefix(BYTE_ORDER_MARK);
-        let text = without_bom.unwrap_or(line).trim_ascii_start();
-        if text.starts_with(b"#") || !contains(text, BEGIN) {
-            return None;
-        }
-        Some(without_bom.map_or(SkipReason::Indented, |_| SkipReason::ByteOrderMark))
-    }
-}
-
-fn contains(bytes: &[u8], part: &[u8]) -> bool {
-    bytes.windows(part.len()).any(|window| window == part)
+/// Whether a line outside of any block is more than a comment. A block that is commented out with `#` was disabled on
+/// purpose.
+fn is_content(line: &[u8]) -> bool {
+    let is_binary = |byte: &u8| byte.is_ascii_control() && !byte.is_ascii_whitespace();
+    let has_begin = line.windows(BEGIN.len()).any(|window| window == BEGIN);
+    line.iter().any(is_binary) || (has_begin && !line.trim_ascii_start().starts_with(b"#"))
 }
 
 /// An intact block.
@@ -88,10 +47,7 @@ struct OpenBlock<'a> {
 
 impl<'a> PemFile<'a> {
     pub(super) fn read(file: &'a [u8]) -> PemFile<'a> {
-        let mut pem = PemFile {
-            skip_reason: SkipReason::from_encoding(file),
-            ..PemFile::default()
-        };
+        let mut pem = PemFile::default();
         let mut open_block = None;
         let mut is_incomplete = false;
         for line in file
@@ -113,7 +69,7 @@ impl<'a> PemFile<'a> {
             } else if let Some(block) = &mut open_block {
                 block.push(line);
             } else {
-                pem.skip_reason = pem.skip_reason.or_else(|| SkipReason::from_line(line));
+                pem.has_skipped_content |= is_content(line);
             }
         }
         pem.corrupt_blocks += usize::from(is_incomplete);
@@ -185,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_that_go_ignores_is_skipped_with_a_reason() {
+    fn a_block_that_go_ignores_is_noticed() {
         const GOOD: &str = "-----BEGIN A-----\nAQID\n-----END A-----\n";
         let prefixed = |prefix: &str| {
             GOOD.lines()
@@ -194,26 +150,25 @@ mod tests {
                 .into_bytes()
         };
         let utf16 = |bytes: fn(u16) -> [u8; 2]| GOOD.encode_utf16().flat_map(bytes).collect();
-        for (suffix, reason) in [
-            (
-                format!("\u{feff}{GOOD}").into_bytes(),
-                Some(SkipReason::ByteOrderMark),
-            ),
-            (prefixed("  "), Some(SkipReason::Indented)),
-            (
-                format!("ca.crt: {GOOD}").into_bytes(),
-                Some(SkipReason::Indented),
-            ),
-            (utf16(u16::to_le_bytes), Some(SkipReason::Utf16)),
-            (utf16(u16::to_be_bytes), Some(SkipReason::Utf16)),
-            (b"\x30\x82\x01\x02\x30".to_vec(), Some(SkipReason::Der)),
-            (b"\x30\x2e\x02\x01\x00".to_vec(), Some(SkipReason::Der)),
-            (prefixed("# "), None),
-            ("\u{feff}0 s:CN = Zürich\n".into(), None),
+        for (suffix, is_noticed) in [
+            (format!("\u{feff}{GOOD}").into_bytes(), true),
+            (prefixed("  "), true),
+            (format!("ca.crt: {GOOD}").into_bytes(), true),
+            (utf16(u16::to_le_bytes), true),
+            (utf16(u16::to_be_bytes), true),
+            (b"\x30\x82\x01\x02\x30".to_vec(), true),
+            (b"\x30\x2e\x02\x01\x00".to_vec(), true),
+            (prefixed("# "), false),
+            ("\u{feff}0 s:CN = Zürich\n".into(), false),
         ] {
             let file = [GOOD.as_bytes(), &suffix].concat();
             let pem = PemFile::read(&file);
-            assert_eq!(pem.skip_reason, reason, "{}", suffix.escape_ascii());
+            assert_eq!(
+                pem.has_skipped_content,
+                is_noticed,
+                "{}",
+                suffix.escape_ascii()
+            );
             assert_eq!((pem.blocks.len(), pem.corrupt_blocks), (1, 0));
         }
     }

@@ -186,7 +186,6 @@ impl Tls {
 
     /// Returns the validity periods of the certificates in use, keyed by etcd flag. Returns nothing for self-signed
     /// certificates, which are never verified.
-    #[doc(hidden)]
     pub async fn validity_periods(&self) -> Vec<(&'static str, ValidityPeriod)> {
         if !self.settings().self_signed {
             self.current_configs().await;
@@ -195,7 +194,6 @@ impl Tls {
     }
 
     /// Like [`validity_periods`](Self::validity_periods), but does not check for changed files.
-    #[doc(hidden)]
     pub fn loaded_validity_periods(&self) -> Vec<(&'static str, ValidityPeriod)> {
         if self.settings().self_signed {
             return Vec::new();

@@ -79,7 +79,6 @@ pub struct TlsSettings {
 
 impl TlsSettings {
     /// Describes the settings for the log, in the format of etcd's `tls-info` field.
-    #[doc(hidden)]
     pub fn summary(&self) -> String {
         format!(
             "cert = {}, key = {}, client-cert={}, client-key={}, trusted-ca = {}, client-cert-auth = {}, crl-file = {}",

@@ -85,7 +85,7 @@ fn check_serials(
     for certificate in std::iter::once(end_entity).chain(intermediates) {
         let serial = serial(certificate).map_err(parse_failure)?;
         if revoked.contains(&serial) {
-            let hex: String = serial.iter().map(|byte| format!("{byte:02x}")).collect();
+            let hex = hex::encode(&serial);
             return Err(HandshakeError::new(
                 HandshakeCause::Revoked,
                 format!("transport: certificate serial {hex} revoked"),

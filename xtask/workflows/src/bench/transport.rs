@@ -78,11 +78,7 @@ fn parse_measurements(response: &str) -> Option<Vec<Measurement>> {
 }
 
 fn format_size(bytes: usize) -> String {
-    match bytes {
-        0..0x400 => format!("{bytes} B"),
-        0x400..0x10_0000 => format!("{} KiB", bytes >> 10),
-        _ => format!("{} MiB", bytes >> 20),
-    }
+    format!("{:.0}", bytesize::ByteSize(bytes as u64))
 }
 
 #[cfg(test)]

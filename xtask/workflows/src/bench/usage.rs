@@ -8,6 +8,10 @@ use std::{
 };
 
 use anyhow::{Context, Result};
+use procfs_core::{
+    FromRead,
+    process::{Io, Stat, Status},
+};
 use xtask::{cluster::Member, process::Process};
 
 use crate::workspace;
@@ -19,9 +23,10 @@ const SECTOR_BYTES: f64 = 512.0;
 
 /// CPU time so far, user and system.
 pub fn cpu_seconds(member: &Member) -> Result<f64> {
-    let stat = workspace::read(&proc_file(member.process()?, "stat"))?;
-    let ticks = process_ticks(&stat).with_context(|| format!("no times in {stat}"))?;
-    Ok(ticks / TICKS_PER_SECOND)
+    Ok(stat_seconds(&Stat::from_file(proc_file(
+        member.process()?,
+        "stat",
+    ))?))
 }
 
 /// CPU time so far of the member's live threads, summed by thread name.
@@ -30,9 +35,8 @@ pub fn thread_cpu_seconds(member: &Member) -> Result<BTreeMap<String, f64>> {
     let mut seconds = BTreeMap::<String, f64>::new();
     for task in tasks.context("cannot list the member's threads")? {
         // A thread may exit after it was listed.
-        let stat = workspace::read(&task?.path().join("stat")).unwrap_or_default();
-        if let (Some(name), Some(ticks)) = (thread_name(&stat), process_ticks(&stat)) {
-            *seconds.entry(name.to_owned()).or_default() += ticks / TICKS_PER_SECOND;
+        if let Ok(stat) = Stat::from_file(task?.path().join("stat")) {
+            *seconds.entry(stat.comm.clone()).or_default() += stat_seconds(&stat);
         }
     }
     Ok(seconds)
@@ -40,13 +44,7 @@ pub fn thread_cpu_seconds(member: &Member) -> Result<BTreeMap<String, f64>> {
 
 /// Bytes read from the disk so far, including readahead.
 pub fn bytes_read(member: &Member) -> Result<f64> {
-    let io = workspace::read(&proc_file(member.process()?, "io"))?;
-    let bytes = io
-        .lines()
-        .find_map(|line| line.strip_prefix("read_bytes: "));
-    Ok(bytes
-        .context("the kernel does not count disk reads")?
-        .parse()?)
+    Ok(Io::from_file(proc_file(member.process()?, "io"))?.read_bytes as f64)
 }
 
 /// Syncs the file system that contains `path`, and returns the bytes that its device has written so far.
@@ -67,12 +65,12 @@ pub fn device_bytes_written(path: &Path) -> Result<f64> {
 
 /// Memory in use, in bytes.
 pub fn resident_bytes(member: &Member) -> Result<f64> {
-    status_bytes(member.process()?, "VmRSS:")
+    status_bytes(member.process()?, |status| status.vmrss)
 }
 
 /// Anonymous memory in use, in bytes. It excludes the pages of the binary, which all members share.
 pub fn anonymous_bytes(member: &Member) -> Result<f64> {
-    status_bytes(member.process()?, "RssAnon:")
+    status_bytes(member.process()?, |status| status.rssanon)
 }
 
 /// The highest peak memory usage of any member since it started or since [`reset_peak_memory`], in MB.
@@ -83,7 +81,7 @@ pub fn peak_mb<'a>(members: impl IntoIterator<Item = &'a Member>) -> Result<f64>
 
 /// The peak memory usage of a process, in MB.
 pub fn process_peak_mb(process: &Process) -> Result<f64> {
-    Ok(status_bytes(process, "VmHWM:")? / 1e6)
+    Ok(status_bytes(process, |status| status.vmhwm)? / 1e6)
 }
 
 /// Resets each member's peak memory usage to its current usage.
@@ -93,41 +91,17 @@ pub fn reset_peak_memory<'a>(members: impl IntoIterator<Item = &'a Member>) -> R
     members.into_iter().try_for_each(reset)
 }
 
-fn status_bytes(process: &Process, key: &str) -> Result<f64> {
-    let status = workspace::read(&proc_file(process, "status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix(key));
-    let kib = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<f64>().ok());
-    Ok(
-        kib.with_context(|| format!("cannot read the memory of process {}", process.child.id()))?
-            * 1024.0,
-    )
+fn status_bytes(process: &Process, kib: fn(Status) -> Option<u64>) -> Result<f64> {
+    let kib = kib(Status::from_file(proc_file(process, "status"))?);
+    let kib =
+        kib.with_context(|| format!("cannot read the memory of process {}", process.child.id()))?;
+    Ok(kib as f64 * 1024.0)
 }
 
 fn proc_file(process: &Process, name: &str) -> PathBuf {
     format!("/proc/{}/{name}", process.child.id()).into()
 }
 
-/// Field 2 of `/proc/PID/task/TID/stat`.
-fn thread_name(stat: &str) -> Option<&str> {
-    Some(stat.split_once(" (")?.1.rsplit_once(") ")?.0)
-}
-
-/// The sum of fields 14 and 15 of `/proc/PID/stat`. The name in field 2 may contain spaces and parentheses.
-fn process_ticks(stat: &str) -> Option<f64> {
-    let mut fields = stat.rsplit_once(") ")?.1.split(' ').skip(11);
-    let user: f64 = fields.next()?.parse().ok()?;
-    let system: f64 = fields.next()?.parse().ok()?;
-    Some(user + system)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn stat_is_parsed_when_the_name_has_spaces_and_parentheses() {
-        let stat = "7 (a) b) S 1 7 7 0 -1 4194560 100 0 0 0 250 50 0 0 20 0 1 0 5 6 7";
-        assert_eq!(process_ticks(stat), Some(300.0));
-        assert_eq!(thread_name(stat), Some("a) b"));
-    }
+fn stat_seconds(stat: &Stat) -> f64 {
+    (stat.utime + stat.stime) as f64 / TICKS_PER_SECOND
 }

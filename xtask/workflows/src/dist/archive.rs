@@ -1,16 +1,26 @@
 //! Reproducible files and archives: their bytes depend only on their content, not on the clock, the user or the
 //! directory order.
 
-use std::{env, fs, os::unix::fs::PermissionsExt, path::Path};
+use std::{
+    collections::BTreeMap,
+    env,
+    fs::{self, File},
+    io,
+    os::unix::fs::PermissionsExt,
+    path::Path,
+};
 
 use anyhow::{Context, Result};
+use flate2::{Compression, write::GzEncoder};
+use jiff::Timestamp;
+use sha2::{Digest, Sha256};
+use tar::{Builder, Header, HeaderMode};
 
 use crate::workspace;
 
 /// Writes archives whose files all have the same modification time.
 pub struct Archiver {
-    /// Seconds since the Unix epoch.
-    timestamp: String,
+    timestamp: Timestamp,
 }
 
 impl Archiver {
@@ -20,52 +30,96 @@ impl Archiver {
             Ok(timestamp) => timestamp,
             Err(_) => workspace::output_of(&mut workspace::command("git log -1 --format=%ct"))?,
         };
-        let timestamp = timestamp.trim().into();
+        let timestamp = Timestamp::from_second(timestamp.trim().parse()?)?;
         Ok(Archiver { timestamp })
     }
 
     /// The timestamp in RFC 3339 format, such as `2026-01-31T12:00:00Z`.
-    pub fn date(&self) -> Result<String> {
-        let date = format!("date --utc --date=@{} +%FT%TZ", self.timestamp);
-        Ok(workspace::output_of(&mut workspace::command(&date))?
-            .trim()
-            .into())
+    pub fn date(&self) -> String {
+        self.timestamp.to_string()
     }
 
     /// Archives the named files and directories in `dir`. Everything in the archive is owned by root.
     pub fn tar(&self, dir: &Path, names: &[&str], archive: &Path) -> Result<()> {
-        let options = "--create --sort=name --format=gnu --owner=0 --group=0 --numeric-owner";
-        let mut tar = workspace::command(&format!("tar {options} --mtime=@{}", self.timestamp));
-        tar.arg("--file").arg(archive).arg("--directory").arg(dir);
-        workspace::run(tar.args(names))
+        let mut tar = Builder::new(File::create(archive)?);
+        for name in names {
+            self.append(&mut tar, dir, name.as_ref())?;
+        }
+        Ok(tar.finish()?)
+    }
+
+    fn append(&self, tar: &mut Builder<File>, dir: &Path, name: &Path) -> Result<()> {
+        let path = dir.join(name);
+        let metadata =
+            (path.symlink_metadata()).with_context(|| format!("cannot read {}", path.display()))?;
+        let mut header = Header::new_gnu();
+        header.set_metadata_in_mode(&metadata, HeaderMode::Deterministic);
+        header.set_mode(metadata.permissions().mode() & 0o7777);
+        header.set_mtime(self.timestamp.as_second().try_into()?);
+        if metadata.is_symlink() {
+            tar.append_link(&mut header, name, path.read_link()?)?;
+        } else if metadata.is_file() {
+            tar.append_data(&mut header, name, File::open(&path)?)?;
+        } else {
+            tar.append_data(&mut header, name.join(""), io::empty())?;
+            for child in sorted_names(&path)? {
+                self.append(tar, dir, &name.join(child))?;
+            }
+        }
+        Ok(())
     }
 
     /// Builds a Debian package from a directory that has the control files in `DEBIAN`.
     pub fn deb(&self, dir: &Path, package: &Path) -> Result<()> {
         let mut deb = workspace::command("dpkg-deb --root-owner-group -Zxz --build");
-        deb.env("SOURCE_DATE_EPOCH", &self.timestamp);
+        deb.env("SOURCE_DATE_EPOCH", self.timestamp.as_second().to_string());
         workspace::output_of(deb.args([dir, package])).map(drop)
     }
 }
 
 /// Compresses a file in place, adding the extension `.gz`.
 pub fn gzip(file: &Path) -> Result<()> {
-    workspace::run(workspace::command("gzip -9 --no-name --force").arg(file))
+    let output = File::create(file.with_added_extension("gz"))?;
+    output.set_permissions(file.metadata()?.permissions())?;
+    let mut encoder = GzEncoder::new(output, Compression::best());
+    io::copy(&mut File::open(file)?, &mut encoder)?;
+    encoder.finish()?;
+    Ok(fs::remove_file(file)?)
 }
 
 /// The hex-encoded SHA-256 of a file.
 pub fn checksum(file: &Path) -> Result<String> {
-    let output = workspace::output_of(workspace::new_command("sha256sum").arg(file))?;
-    Ok(output.split(' ').next().unwrap_or_default().into())
+    Ok(hex::encode(Sha256::digest(fs::read(file)?)))
 }
 
 /// The checksums of all files in a directory, in the format that `sha256sum --check` reads.
 pub fn checksums(dir: &Path) -> Result<String> {
-    let mut find = workspace::command("find -type f -exec sha256sum {} +");
-    let sums = workspace::output_of(find.current_dir(dir))?;
-    let mut lines: Vec<String> = sums.lines().map(|line| line.replace(" ./", " ")).collect();
-    lines.sort_by(|a, b| a.split(' ').next_back().cmp(&b.split(' ').next_back()));
-    Ok(lines.iter().map(|line| format!("{line}\n")).collect())
+    let mut sums = BTreeMap::new();
+    let mut pending = sorted_names(dir)?;
+    while let Some(name) = pending.pop() {
+        let path = dir.join(&name);
+        let metadata = path.symlink_metadata()?;
+        if metadata.is_dir() {
+            pending.extend(
+                sorted_names(&path)?
+                    .iter()
+                    .map(|child| format!("{name}/{child}")),
+            );
+        } else if metadata.is_file() {
+            sums.insert(name, checksum(&path)?);
+        }
+    }
+    Ok(sums
+        .iter()
+        .map(|(name, sum)| format!("{sum}  {name}\n"))
+        .collect())
+}
+
+fn sorted_names(dir: &Path) -> Result<Vec<String>> {
+    let name = |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().display().to_string());
+    let mut names: Vec<_> = fs::read_dir(dir)?.map(name).collect::<Result<_>>()?;
+    names.sort();
+    Ok(names)
 }
 
 /// Writes a package file with the given mode, and creates its parent directories.
@@ -76,16 +130,14 @@ pub fn write_file(path: &Path, bytes: impl AsRef<[u8]>, mode: u32) -> Result<()>
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).with_context(error_context)
 }
 
-// These tests need the options of GNU tar and GNU date.
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    #[ignore = "needs GNU tar"]
     fn archives_differ_only_if_their_files_do() {
         let archiver = Archiver {
-            timestamp: "86400".into(),
+            timestamp: Timestamp::from_second(86400).unwrap(),
         };
         let pack = |names: [&str; 2], mode| {
             let dir = tempfile::tempdir().unwrap();
@@ -100,6 +152,6 @@ mod tests {
         let packed = pack(["a", "b"], 0o644);
         assert!(packed == pack(["b", "a"], 0o644));
         assert!(packed != pack(["a", "b"], 0o755));
-        assert_eq!(archiver.date().unwrap(), "1970-01-02T00:00:00Z");
+        assert_eq!(archiver.date(), "1970-01-02T00:00:00Z");
     }
 }

@@ -115,7 +115,7 @@ pub fn build_image(
     };
     let layer = add_blob(&dir.join("layer.tar.gz"), "layer.v1.tar+gzip")?;
     let config = write_json(json!({
-        "created": archiver.date()?,
+        "created": archiver.date(),
         "architecture": architecture.debian_name,
         "os": "linux",
         "config": container_config(),

@@ -16,11 +16,8 @@ use crate::{
     cluster::Cluster,
     go_etcd::GoEtcd,
     steps::{move_leader, put_many},
-    workspace,
+    workspace::{self, RELEASE_COMMIT},
 };
-
-/// The commit of the last release.
-const RELEASE_COMMIT: &str = "ccccb318";
 
 /// Each member leads in turn, and the two node-bin builds send each other a snapshot.
 pub fn previous_release(server: &Path, etcd: &GoEtcd) -> Result<()> {

@@ -3,15 +3,12 @@
 //! Invariant: the derived request goes through the same router as any other, and therefore the same checks.
 
 use axum::body::Body;
-use base64::{Engine, engine::general_purpose::STANDARD};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version, header,
 };
 use node_go::http::error;
-use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 
-/// The GUID that RFC 6455 specifies for computing `Sec-WebSocket-Accept`.
-const KEY_SUFFIX: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const PROTOCOL_VERSION: &str = "13";
 /// Marks an auth token in the subprotocol list, as in `Bearer, TOKEN`. Tokens are passed this way because that list is
 /// the only WebSocket header that a browser lets a page set.
@@ -47,15 +44,14 @@ pub(super) fn respond<T>(request: &Request<T>) -> Response<Body> {
             .insert(header::SEC_WEBSOCKET_VERSION, supported_version);
         return response;
     };
-    let accept_hash = digest(
-        &SHA1_FOR_LEGACY_USE_ONLY,
-        &[key.as_bytes(), KEY_SUFFIX].concat(),
-    );
     let mut response = Response::builder()
         .status(StatusCode::SWITCHING_PROTOCOLS)
         .header(header::UPGRADE, "websocket")
         .header(header::CONNECTION, "Upgrade")
-        .header(header::SEC_WEBSOCKET_ACCEPT, STANDARD.encode(accept_hash));
+        .header(
+            header::SEC_WEBSOCKET_ACCEPT,
+            derive_accept_key(key.as_bytes()),
+        );
     if header_items(headers, header::SEC_WEBSOCKET_PROTOCOL, ',').next() == Some(BEARER) {
         response = response.header(header::SEC_WEBSOCKET_PROTOCOL, BEARER);
     }

@@ -34,8 +34,10 @@ pub(super) async fn read_password(path: &Path) -> Result<Bytes, String> {
     };
     let bytes = read_file(path, FILE_BYTES_MAX).await;
     let bytes = bytes.map_err(|error| unusable(&error.to_string()))?;
-    let text = str::from_utf8(&bytes).map_err(|_| unusable("the file is not UTF-8 text"))?;
-    let password = (text.trim_start_matches('\u{feff}')).trim_end_matches(['\r', '\n']);
+    let (text, _, false) = encoding_rs::UTF_8.decode(&bytes) else {
+        return Err(unusable("the file is not UTF-8 text"));
+    };
+    let password = text.trim_end_matches(['\r', '\n']);
     if !(1..=PASSWORD_BYTES_MAX).contains(&password.len()) || password.contains(['\n', '\0']) {
         return Err(unusable("the file must contain one line of 1 to 72 bytes"));
     }

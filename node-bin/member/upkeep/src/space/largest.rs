@@ -20,8 +20,8 @@ pub(super) fn largest_prefixes(
     let descriptions = report.groups.iter().map(|group| {
         let prefix = escaped(&group.name);
         let sizes = group.sizes.unwrap_or_default();
-        let live = format_size(sizes.live_bytes);
-        let history = format_size(sizes.history_bytes);
+        let live = go_fmt::bytes(sizes.live_bytes);
+        let history = go_fmt::bytes(sizes.history_bytes);
         format!(
             "{prefix} {live} in {} keys and {history} of history",
             sizes.keys
@@ -32,13 +32,4 @@ pub(super) fn largest_prefixes(
         total.live_bytes + total.keys * ROW_BYTES,
         descriptions.collect::<Vec<_>>().join(", "),
     ))
-}
-
-/// Formats a size for log messages.
-pub(super) fn format_size(bytes: u64) -> String {
-    match bytes as f64 {
-        bytes if bytes >= 1e9 => format!("{:.1}GB", bytes / 1e9),
-        bytes if bytes >= 1e6 => format!("{:.1}MB", bytes / 1e6),
-        bytes => format!("{:.1}kB", bytes / 1e3),
-    }
 }

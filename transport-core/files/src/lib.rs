@@ -1,9 +1,12 @@
 //! File system helpers for temporary names, permissions and durable renames.
+//!
+//! This crate is internal to `node-bin`, and its API may change in any release.
+
+#![forbid(unsafe_code)]
 
 use std::{
     fs::{self, File, OpenOptions},
     io,
-    os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
 };
 
@@ -18,7 +21,9 @@ pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 /// truncated.
 pub fn create_private(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true).mode(0o600);
+    options.write(true).create(true).truncate(true);
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
     options.open(path)
 }
 
@@ -33,14 +38,17 @@ pub fn retry_on_eintr<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<
     }
 }
 
+/// Returns whether `path` exists.
 pub fn exists(path: &Path) -> io::Result<bool> {
     retry_on_eintr(|| path.try_exists())
 }
 
+/// Renames a file or directory. [`sync_parent`] makes that durable.
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     retry_on_eintr(|| fs::rename(from, to))
 }
 
+/// Removes a file, unless it is already gone.
 pub fn remove_if_exists(path: &Path) -> io::Result<()> {
     match retry_on_eintr(|| fs::remove_file(path)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -50,9 +58,17 @@ pub fn remove_if_exists(path: &Path) -> io::Result<()> {
 
 /// Syncs the parent directory of `path` to make its directory entry durable. Syncing the file itself does not do that.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
-    use io::ErrorKind::{InvalidInput, Unsupported};
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
-    match File::open(dir.unwrap_or(Path::new(".")))?.sync_all() {
+    sync_dir(dir.unwrap_or(Path::new(".")))
+}
+
+/// Makes the entries of a directory durable. Does nothing on Windows, which cannot open a directory.
+pub fn sync_dir(dir: &Path) -> io::Result<()> {
+    use io::ErrorKind::{InvalidInput, Unsupported};
+    if cfg!(windows) {
+        return Ok(());
+    }
+    match File::open(dir)?.sync_all() {
         // Some file systems, such as SMB and shared folders of virtual machines, cannot sync a directory.
         Err(error) if matches!(error.kind(), InvalidInput | Unsupported) => Ok(()),
         result => result,
