@@ -49,7 +49,7 @@ use crate::{
 
 /// Maximum number of bytes of key-value records that are read while an entry is applied, if deferred reads are enabled
 /// and a client is waiting for the response. Reading this much takes about 0.1 ms.
-const READ_BYTES_MAX: usize = 128 << 10;
+const MAX_READ_BYTES: usize = 128 << 10;
 
 /// Given a request ID, returns whether a client of this member is waiting for the response.
 pub(crate) type IsAwaited = dyn Fn(u64) -> bool + Send + Sync;
@@ -246,7 +246,7 @@ impl StateMachine {
             }
             Decoded::V3 { id, user, request } => {
                 applied.request_id = Some(id).filter(|id| *id != 0);
-                let read_budget = |is_awaited| if is_awaited { READ_BYTES_MAX } else { 0 };
+                let read_budget = |is_awaited| if is_awaited { MAX_READ_BYTES } else { 0 };
                 self.max_read_bytes = is_awaited.map(|is_awaited| read_budget(is_awaited(id)));
                 applied.outcome = self.dispatch(&mut applied, &user, &request)?;
                 // etcd's metric counts reads of compacted revisions as successes.

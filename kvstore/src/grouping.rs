@@ -3,7 +3,7 @@
 //! Invariant: a group is named by a prefix of its keys, and depends on nothing but the key.
 
 /// Maximum length of a group's name, or of the part that [`group_below`] adds to a prefix.
-pub const GROUP_BYTES_MAX: usize = 128;
+pub const MAX_GROUP_BYTES: usize = 128;
 
 /// Returns the prefix that names a key's group.
 ///
@@ -13,7 +13,7 @@ pub const GROUP_BYTES_MAX: usize = 128;
 /// first word.
 #[inline]
 pub fn group(key: &[u8]) -> &[u8] {
-    let key = &key[..key.len().min(GROUP_BYTES_MAX)];
+    let key = &key[..key.len().min(MAX_GROUP_BYTES)];
     let Some(first_dir_end) = directory_end(key, 1) else {
         return &key[..word_end(key)];
     };
@@ -59,7 +59,7 @@ pub fn group_below(key: &[u8], prefix_len: usize) -> &[u8] {
 /// Cuts a key or a group's name after the first directory that follows `prefix_len` bytes or, if there is none, after the
 /// first word. Reports combine the groups that are too small to list under this name.
 pub fn first_level(key: &[u8], prefix_len: usize) -> &[u8] {
-    let Some(rest) = key.get(prefix_len..key.len().min(prefix_len + GROUP_BYTES_MAX)) else {
+    let Some(rest) = key.get(prefix_len..key.len().min(prefix_len + MAX_GROUP_BYTES)) else {
         return key;
     };
     &key[..prefix_len + directory_end(rest, 1).unwrap_or_else(|| word_end(rest))]

@@ -98,7 +98,7 @@ impl Reader {
         }
     }
 
-    /// Returns a handle whose ranges, transactions and hashes can be cancelled through `cancellation`.
+    /// Returns a handle whose ranges, transactions and hashes can be canceled through `cancellation`.
     pub fn with_cancellation(&self, cancellation: Cancellation) -> Reader {
         Reader {
             shared: self.shared.clone(),
@@ -267,9 +267,10 @@ impl Reader {
     /// Returns `Compacted` or `Interrupted`, or `Backend` if the store is corrupt.
     pub fn stream_response(&self, deferred: &Deferred) -> Result<StreamedResponse, ApplyError> {
         let plan = || StreamedResponse::plan(deferred, &self.cancellation);
-        match deferred.is_range() {
-            true => self.timed(plan),
-            false => plan(),
+        if deferred.is_range() {
+            self.timed(plan)
+        } else {
+            plan()
         }
     }
 
@@ -307,7 +308,7 @@ impl Reader {
     /// are not counted, and no rows are read. `visit` must return quickly, because it blocks writes.
     ///
     /// # Errors
-    /// Returns `Interrupted` if the read is cancelled.
+    /// Returns `Interrupted` if the read is canceled.
     pub fn for_each_size(
         &self,
         interval: KeyInterval<'_>,

@@ -84,12 +84,12 @@ requests! {
 const HEADER: u32 = 100;
 
 /// Maximum size in bytes of an embedded message's tag and length prefix.
-const PREFIX_MAX: usize = 2 + 10;
+const MAX_PREFIX: usize = 2 + 10;
 
 fn encode(field: u32, request: &impl Message, header: &RequestHeader) -> Bytes {
     let length = request.encoded_len();
     let header_length = header.encoded_len();
-    let mut data = BytesMut::with_capacity(length + header_length + 2 * PREFIX_MAX);
+    let mut data = BytesMut::with_capacity(length + header_length + 2 * MAX_PREFIX);
     if field < HEADER {
         append_field(field, request, length, &mut data);
     }

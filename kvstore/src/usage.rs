@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use crate::{
     error::ApplyError,
-    grouping::{GROUP_BYTES_MAX, first_level, group_below},
+    grouping::{MAX_GROUP_BYTES, first_level, group_below},
     mvcc::sizes::for_each_key,
     offline::{
         OfflineError,
@@ -26,18 +26,18 @@ use crate::{
 };
 
 /// Maximum number of groups in a report.
-pub const GROUPS_MAX: usize = 1000;
+pub const MAX_GROUPS: usize = 1000;
 /// Maximum length of a prefix whose groups are reported under their full names.
-pub const PREFIX_BYTES_MAX: usize = 1024;
+pub const MAX_PREFIX_BYTES: usize = 1024;
 /// Names are truncated to this length. No group's name reaches it.
-pub const NAME_BYTES_MAX: usize = PREFIX_BYTES_MAX + GROUP_BYTES_MAX + 1;
+pub const MAX_NAME_BYTES: usize = MAX_PREFIX_BYTES + MAX_GROUP_BYTES + 1;
 /// Number of individual keys in a report.
 const LARGEST_KEYS: usize = 5;
 
 /// Reports on the keys under `prefix`, with at most `groups` groups. Reads no rows.
 ///
 /// # Errors
-/// Returns `Interrupted` if the read is cancelled.
+/// Returns `Interrupted` if the read is canceled.
 pub fn report_store(
     reader: &Reader,
     prefix: &[u8],
@@ -120,7 +120,7 @@ struct Report {
 
 impl Report {
     fn new(prefix_len: usize, rows: usize, size: fn(&Sizes) -> u64) -> Report {
-        let rows = rows.min(GROUPS_MAX);
+        let rows = rows.min(MAX_GROUPS);
         Report {
             prefix_len,
             total: Sizes::default(),
@@ -251,7 +251,7 @@ impl TopN {
         };
         if self.items.len() < self.limit || !self.items.last().is_none_or(precedes) {
             let rank = self.items.partition_point(precedes);
-            let name = Bytes::copy_from_slice(&name[..name.len().min(NAME_BYTES_MAX)]);
+            let name = Bytes::copy_from_slice(&name[..name.len().min(MAX_NAME_BYTES)]);
             self.items.truncate(self.limit - 1);
             self.items.insert(rank, (name, sizes));
         }

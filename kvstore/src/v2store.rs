@@ -25,12 +25,12 @@ use crate::{
 };
 
 /// Maximum number of members in a document. Real clusters have fewer than ten.
-const MEMBERS_MAX: usize = 1 << 10;
+const MAX_MEMBERS: usize = 1 << 10;
 /// Maximum number of removed members in a document. Their IDs are kept forever.
-const REMOVED_MAX: usize = 1 << 20;
+const MAX_REMOVED: usize = 1 << 20;
 
 /// Maximum number of nodes in the v2 auth directory, which normally has three.
-const AUTH_MAX: usize = 1 << 10;
+const MAX_AUTH: usize = 1 << 10;
 
 /// The document's `CurrentIndex` field, which counts writes to the v2 key tree. Only watches of the v2 API used it.
 const CURRENT_INDEX: u64 = 9;
@@ -171,13 +171,13 @@ struct Root {
     #[serde(rename = "1")]
     clients: Option<Node<AnyNode>>,
     #[serde(rename = "2")]
-    auth: Option<Node<Children<Node<AnyNode>, AUTH_MAX>>>,
+    auth: Option<Node<Children<Node<AnyNode>, MAX_AUTH>>>,
 }
 
 #[derive(Default, Deserialize)]
 struct Cluster {
-    members: Option<Node<Children<Node<MemberFiles>, MEMBERS_MAX>>>,
-    removed_members: Option<Node<Children<IgnoredAny, REMOVED_MAX>>>,
+    members: Option<Node<Children<Node<MemberFiles>, MAX_MEMBERS>>>,
+    removed_members: Option<Node<Children<IgnoredAny, MAX_REMOVED>>>,
     version: Option<File>,
 }
 

@@ -95,9 +95,10 @@ async fn start(id: MemberId, dir: PathBuf, members: Vec<String>) -> AppResult<(K
             peer_urls: vec![format!("http://{address}")],
             ..Default::default()
         };
-        match member.id == id {
-            true => _ = transport.peers().listen(address).await?,
-            false => transport.peers().add_peer(member.id, &member.peer_urls)?,
+        if member.id == id {
+            _ = transport.peers().listen(address).await?
+        } else {
+            transport.peers().add_peer(member.id, &member.peer_urls)?
         }
         initial_members.push((member.id, membership::json::member(&member).into()));
     }

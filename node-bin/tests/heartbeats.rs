@@ -31,7 +31,7 @@ use member::{MemberProcess, Ports, WAIT_TIMEOUT, command, url};
 /// Heartbeat interval.
 const HEARTBEAT_MS: u64 = 10;
 /// Largest allowed gap between two raft messages. A debug build of the server is about ten times slower.
-const GAP_MAX: Duration = Duration::from_millis(if cfg!(debug_assertions) { 500 } else { 50 });
+const MAX_GAP: Duration = Duration::from_millis(if cfg!(debug_assertions) { 500 } else { 50 });
 /// Attempts per type of request, because other processes may use the cores during one of them.
 const ATTEMPTS: usize = 4;
 
@@ -318,7 +318,7 @@ fn no_request_delays_heartbeats() {
         let attempt = |_| gap_meters[leader].max_gap_during(|| runtime.block_on(load.send(port)));
         let mut attempts = (0..ATTEMPTS).map(attempt);
         let mut gaps = Vec::new();
-        while gaps.last().is_none_or(|gap| *gap > GAP_MAX) {
+        while gaps.last().is_none_or(|gap| *gap > MAX_GAP) {
             match attempts.next() {
                 Some(gap) => gaps.push(gap),
                 None => {

@@ -19,7 +19,7 @@ use transport_core::{
 pub(crate) const MAX_TERM_OR_INDEX: u64 = 1 << 62;
 
 /// Maximum size of a ReadIndex request context, in bytes. etcd uses 8 bytes and this crate uses 24.
-const READ_CONTEXT_BYTES_MAX: usize = 1024;
+const MAX_READ_CONTEXT_BYTES: usize = 1024;
 
 macro_rules! drop_reasons {
     ($($(#[$doc:meta])* $name:ident = $text:literal,)*) => {
@@ -275,7 +275,7 @@ fn check_proposal(message: &Message, view: &View<'_>) -> Result<(), DropReason> 
 
 fn check_read_index(message: &Message) -> Result<(), DropReason> {
     match message.entries.as_slice() {
-        [entry] if entry.data.len() <= READ_CONTEXT_BYTES_MAX => Ok(()),
+        [entry] if entry.data.len() <= MAX_READ_CONTEXT_BYTES => Ok(()),
         _ => Err(DropReason::InvalidRead),
     }
 }

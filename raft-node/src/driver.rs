@@ -205,7 +205,7 @@ impl Driver {
         self.proposer.queue.add(now, proposals);
     }
 
-    /// Withdraws queued proposals that were cancelled. If they were applied later, they could overwrite a newer write.
+    /// Withdraws queued proposals that were canceled. If they were applied later, they could overwrite a newer write.
     pub(crate) fn withdraw(&mut self, is_awaited: impl Fn(u64) -> bool) {
         self.proposer.queue.withdraw(is_awaited);
     }
@@ -218,7 +218,7 @@ impl Driver {
     /// Handles a report from another loop, or a request from a node handle.
     pub(crate) fn handle_event(&mut self, now: Duration, event: Event) {
         let cx = &mut self.cx;
-        // Sending a reply fails only if the request was cancelled.
+        // Sending a reply fails only if the request was canceled.
         match event {
             Event::Persisted { number } => self.on_persisted(now, number),
             Event::Applied { index, bytes } => self.on_applied(index, bytes),

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Number of queued events above which best-effort events are dropped.
-const LOSSY_EVENTS_MAX: usize = 4096;
+const MAX_LOSSY_EVENTS: usize = 4096;
 
 /// All input that has arrived since the raft loop's last iteration.
 #[derive(Default)]
@@ -121,7 +121,7 @@ impl Inbox {
             event,
             Event::Unreachable(_) | Event::ConnectionRefused(_) | Event::AdvanceElection { .. }
         );
-        if state.stopped || (is_lossy && state.batch.events.len() >= LOSSY_EVENTS_MAX) {
+        if state.stopped || (is_lossy && state.batch.events.len() >= MAX_LOSSY_EVENTS) {
             return;
         }
         let should_wake = match event {

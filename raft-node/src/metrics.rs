@@ -138,7 +138,7 @@ impl Metrics {
     }
 }
 
-/// Tracks a proposal in the pending and failed metrics. A cancelled proposal counts as failed.
+/// Tracks a proposal in the pending and failed metrics. A canceled proposal counts as failed.
 pub(crate) struct PendingProposal<'a> {
     metrics: &'a Metrics,
     pub has_failed: bool,

@@ -112,7 +112,7 @@ impl<R: Send + 'static> Node<R> {
     ///
     /// The call completes when the first entry with this ID is applied, not counting entries that were already in the
     /// log at startup. The ID must therefore be unique among all proposals that this member may still apply, including
-    /// those from other members, cancelled calls and earlier processes. A counter that restarts with each process is
+    /// those from other members, canceled calls and earlier processes. A counter that restarts with each process is
     /// not sufficient.
     ///
     /// Like etcd, this waits if there is no leader, so the caller should set a deadline. Dropping the future withdraws
@@ -183,9 +183,10 @@ impl<R: Send + 'static> Node<R> {
     pub async fn change_members(&self, change: ConfChange) -> Result<R, ChangeError<R>> {
         let rejection_watch = self.inner.shared.rejections.watch(change.id)?;
         let response = self.propose_conf_change(change).await?;
-        match rejection_watch.is_rejected() {
-            true => Err(ChangeError::Refused(response)),
-            false => Ok(response),
+        if rejection_watch.is_rejected() {
+            Err(ChangeError::Refused(response))
+        } else {
+            Ok(response)
         }
     }
 
@@ -499,7 +500,7 @@ impl<R: Send + 'static> Node<R> {
     }
 
     /// Stops the node: finishes pending writes, closes the log, and returns when all threads have exited. Later calls
-    /// also wait for that, even if the first call was cancelled.
+    /// also wait for that, even if the first call was canceled.
     pub async fn stop(&self) {
         self.inner.shared.close();
         self.inner.shared.wait_stopped().await;

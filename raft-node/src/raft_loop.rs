@@ -127,7 +127,7 @@ impl<R> RaftLoop<R> {
         for event in batch.events.drain(..) {
             self.driver.handle_event(now, event);
         }
-        // Withdraw cancelled proposals. The driver checks only proposals that it is holding back, so this costs nothing
+        // Withdraw canceled proposals. The driver checks only proposals that it is holding back, so this costs nothing
         // while there is a leader.
         let waiters = &self.shutdown.shared().waiters;
         self.driver.withdraw(|id| waiters.contains(id));
@@ -145,7 +145,7 @@ impl<R> RaftLoop<R> {
         let shared = self.shutdown.shared();
         self.driver.tick(now, shared.reported_fault());
         *shared.progress.lock() = self.driver.progress();
-        shared.remove_cancelled_readers();
+        shared.remove_canceled_readers();
         for readers in self.tickets.values_mut() {
             readers.retain(ReadWaiter::is_waiting);
         }
@@ -197,9 +197,10 @@ impl<R> RaftLoop<R> {
             shared.set_health(health);
         }
         if let Some(reason) = effects.fatal {
-            shared.fail(match self.driver.status().log_lost {
-                true => FatalError::LogLost(reason),
-                false => FatalError::Invalid(reason),
+            shared.fail(if self.driver.status().log_lost {
+                FatalError::LogLost(reason)
+            } else {
+                FatalError::Invalid(reason)
             });
         }
     }

@@ -27,7 +27,7 @@ use crate::{
 
 /// Maximum number of unapplied entries when only one request is in flight. On a leader, there is one such entry. A
 /// follower may also have the next entry, which arrived together with the commit index for the first.
-const SINGLE_REQUEST_UNAPPLIED_MAX: usize = 2;
+const MAX_SINGLE_REQUEST_UNAPPLIED: usize = 2;
 
 /// Whether a proposal needs disk space in the state machine.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -201,7 +201,7 @@ impl<R> Shared<R> {
     pub(crate) fn is_lightly_loaded(&self) -> bool {
         self.proposals.reserved() <= 1
             && self.reads.reserved() <= 1
-            && self.unapplied() <= SINGLE_REQUEST_UNAPPLIED_MAX
+            && self.unapplied() <= MAX_SINGLE_REQUEST_UNAPPLIED
     }
 
     /// Responds to the readers with `index` as soon as that index is applied.
@@ -238,8 +238,8 @@ impl<R> Shared<R> {
         }
     }
 
-    /// Removes cancelled readers and releases their share of the budget.
-    pub(crate) fn remove_cancelled_readers(&self) {
+    /// Removes canceled readers and releases their share of the budget.
+    pub(crate) fn remove_canceled_readers(&self) {
         if let Some(by_index) = &mut *self.applied_waiters.lock() {
             by_index.retain(|_, readers| {
                 readers.retain(ReadWaiter::is_waiting);

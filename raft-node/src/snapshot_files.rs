@@ -26,7 +26,7 @@ use crate::{
 const REMOVAL_FAILED_MESSAGE: &str = "failed to remove old snapshot files; trying again later";
 /// Number of consecutive write failures to tolerate for causes other than a full disk, such as running out of file
 /// descriptors.
-const FAILURES_MAX: u32 = 30;
+const MAX_FAILURES: u32 = 30;
 
 /// Runs snapshot file tasks and reports the results to the raft loop.
 pub(crate) struct SnapshotFileLoop<R> {
@@ -88,7 +88,7 @@ impl<R> SnapshotFileLoop<R> {
         } else {
             self.failures + 1
         };
-        if self.failures > FAILURES_MAX {
+        if self.failures > MAX_FAILURES {
             self.shared.fail(FatalError::SnapshotFile(Arc::new(error)));
         }
         false

@@ -62,9 +62,10 @@ pub(crate) fn assemble<S: StateMachine, T: Transport<S::Image>>(
     let shutdown = Arc::new(ShutdownGuard::new(shared.clone()));
 
     let tick = config.tick;
-    let durable = match machine.is_saved_by_snapshots() {
-        true => Arc::new(ALL_APPLIED.into()),
-        false => machine.durable(),
+    let durable = if machine.is_saved_by_snapshots() {
+        Arc::new(ALL_APPLIED.into())
+    } else {
+        machine.durable()
     };
     let metrics = shared.metrics.clone();
     let mut driver = Driver::new(config, log, applied, durable, is_removed, metrics)

@@ -31,9 +31,9 @@ use crate::{
 /// Minimum number of unapplied entries plus pending reads at which the raft loop yields the CPU before an iteration.
 /// Below this number, clients are mostly waiting for requests that are already in flight, so yielding would not make
 /// the batch larger.
-const IN_PROGRESS_MIN: usize = 32;
+const MIN_IN_PROGRESS: usize = 32;
 /// Minimum number of unwritten entries at which the WAL loop yields before a write.
-const UNWRITTEN_MIN: usize = 8;
+const MIN_UNWRITTEN: usize = 8;
 
 /// Handles to a node's task and threads, which are joined at shutdown.
 pub(crate) struct LoopHandles {
@@ -56,7 +56,7 @@ pub(crate) fn spawn<S: StateMachine, T: Transport<S::Image>>(
     // If a thread fails to spawn, the raft loop is dropped, which stops the others.
     let threads = vec![
         spawn_guarded("raft-wal", &shutdown, move || {
-            let mut policy = YieldPolicy::new(UNWRITTEN_MIN);
+            let mut policy = YieldPolicy::new(MIN_UNWRITTEN);
             let mut check_at = std::time::Instant::now();
             while wal.wait(&mut check_at)? {
                 policy.yield_if_useful(wal.unwritten());
@@ -113,7 +113,7 @@ fn panic_error(thread: String, panic: &(dyn Any + Send)) -> FatalError {
 async fn run<R>(mut raft: RaftLoop<R>) {
     let epoch = Instant::now();
     let shared = raft.shared().clone();
-    let mut policy = YieldPolicy::new(IN_PROGRESS_MIN);
+    let mut policy = YieldPolicy::new(MIN_IN_PROGRESS);
     let mut wakeup = raft.next_wakeup();
     let mut timer = pin!(sleep_until(epoch + wakeup.deadline));
     loop {

@@ -65,7 +65,7 @@ impl<R> Waiters<R> {
     pub(crate) fn respond(&self, id: u64, result: Result<R, ProposeError>) {
         let entry = self.shard(id).lock().senders.remove(&id);
         if let Some((_, sender)) = entry {
-            // The caller may have cancelled.
+            // The caller may have canceled.
             let _ = sender.send(result);
         }
     }
@@ -185,7 +185,7 @@ impl ReadWaiter {
     }
 
     pub(crate) fn respond(self, result: Result<u64, ReadError>) {
-        // The caller may have cancelled.
+        // The caller may have canceled.
         let _ = self.response_tx.send(result);
     }
 }
@@ -210,9 +210,9 @@ mod tests {
     #[test]
     fn a_failure_does_not_reach_a_later_proposal_with_the_same_id() {
         let waiters: Waiters<u32> = Waiters::new();
-        let cancelled = waiters.register(7).expect("free").requester;
+        let canceled = waiters.register(7).expect("free").requester;
         let mut retry = waiters.register(7).expect("free");
-        assert!(!waiters.fail(cancelled, ProposeError::LeaderLost));
+        assert!(!waiters.fail(canceled, ProposeError::LeaderLost));
         assert!(waiters.fail(retry.requester, ProposeError::NoLeader));
         assert_eq!(
             retry.response_rx.try_recv(),

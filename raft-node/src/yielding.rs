@@ -6,7 +6,7 @@
 //! packets.
 //!
 //! Invariant: a thread yields only while many entries are in flight, and suspends yielding once its yields take longer
-//! than [`MEAN_MAX`] on average.
+//! than [`MAX_MEAN`] on average.
 
 use std::{
     thread,
@@ -15,12 +15,12 @@ use std::{
 
 /// Maximum average duration of a yield. Longer yields indicate that the CPU is going to unrelated CPU-bound threads,
 /// which use their full time slices of 1.5 to 3 ms without adding any entries to the batch.
-const MEAN_MAX: Duration = Duration::from_micros(1500);
+const MAX_MEAN: Duration = Duration::from_micros(1500);
 /// Approximate number of samples in the moving average.
 const MEAN_WINDOW: u32 = 64;
 /// Initial time for which yielding is suspended. It doubles if yields are slow again soon afterwards.
-const BACKOFF_MIN: Duration = Duration::from_millis(250);
-const BACKOFF_MAX: Duration = Duration::from_secs(16);
+const MIN_BACKOFF: Duration = Duration::from_millis(250);
+const MAX_BACKOFF: Duration = Duration::from_secs(16);
 
 /// Decides whether a thread should yield now.
 pub(crate) struct YieldPolicy {
@@ -37,7 +37,7 @@ impl YieldPolicy {
             entries_min,
             mean: Duration::ZERO,
             suspended_until: None,
-            backoff: BACKOFF_MIN,
+            backoff: MIN_BACKOFF,
         }
     }
 
@@ -60,18 +60,18 @@ impl YieldPolicy {
     fn record_yield(&mut self, started: Instant, finished: Instant) {
         let elapsed = finished.saturating_duration_since(started);
         self.mean = (self.mean * (MEAN_WINDOW - 1) + elapsed) / MEAN_WINDOW;
-        if self.mean <= MEAN_MAX {
+        if self.mean <= MAX_MEAN {
             return;
         }
         // If yields have stayed fast for longer than the next suspension would last, reset the backoff.
         if let Some(until) = self.suspended_until
             && started.saturating_duration_since(until) > self.backoff
         {
-            self.backoff = BACKOFF_MIN;
+            self.backoff = MIN_BACKOFF;
         }
         self.mean = Duration::ZERO;
         self.suspended_until = Some(finished + self.backoff);
-        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
+        self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
     }
 }
 
@@ -79,7 +79,7 @@ impl YieldPolicy {
 mod tests {
     use super::*;
 
-    const ENTRIES_MIN: usize = 32;
+    const MIN_ENTRIES: usize = 32;
 
     /// Simulates up to `max_yields` yields that each take `duration`, until yielding is suspended. Returns the number of
     /// yields and the length of the suspension.
@@ -90,7 +90,7 @@ mod tests {
         max_yields: u32,
     ) -> (u32, Duration) {
         for completed in 0..max_yields {
-            if !policy.allows(*now, ENTRIES_MIN) {
+            if !policy.allows(*now, MIN_ENTRIES) {
                 let until = policy.suspended_until.expect("it pauses");
                 return (completed, until - *now);
             }
@@ -102,19 +102,19 @@ mod tests {
 
     #[test]
     fn yields_only_with_many_entries_in_progress() {
-        let policy = YieldPolicy::new(ENTRIES_MIN);
+        let policy = YieldPolicy::new(MIN_ENTRIES);
         let now = Instant::now();
-        assert!(!policy.allows(now, ENTRIES_MIN - 1));
-        assert!(policy.allows(now, ENTRIES_MIN));
+        assert!(!policy.allows(now, MIN_ENTRIES - 1));
+        assert!(policy.allows(now, MIN_ENTRIES));
     }
 
     #[test]
     fn short_yields_cause_no_backoff() {
-        let mut policy = YieldPolicy::new(ENTRIES_MIN);
+        let mut policy = YieldPolicy::new(MIN_ENTRIES);
         let mut now = Instant::now();
         let count = 10_000;
         assert_eq!(
-            simulate_yields(&mut policy, &mut now, MEAN_MAX, count).0,
+            simulate_yields(&mut policy, &mut now, MAX_MEAN, count).0,
             count
         );
         // One yield in eight takes several time slices.
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn long_yields_cause_exponential_backoff() {
-        let mut policy = YieldPolicy::new(ENTRIES_MIN);
+        let mut policy = YieldPolicy::new(MIN_ENTRIES);
         let mut now = Instant::now();
         let slice = Duration::from_millis(3);
         let mut backoffs = Vec::new();
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn the_backoff_resets_after_a_long_period_of_short_yields() {
-        let mut policy = YieldPolicy::new(ENTRIES_MIN);
+        let mut policy = YieldPolicy::new(MIN_ENTRIES);
         let mut now = Instant::now();
         let slice = Duration::from_millis(3);
         for _ in 0..3 {
@@ -159,6 +159,6 @@ mod tests {
             100_000
         );
         let (_, backoff) = simulate_yields(&mut policy, &mut now, slice, 1000);
-        assert_eq!(backoff, BACKOFF_MIN);
+        assert_eq!(backoff, MIN_BACKOFF);
     }
 }

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Each process sends 1000 appends, which the other acknowledges. Both exit once all messages have been acknowledged.
-//! You can start them in either order, because the transport keeps dialling until it connects.
+//! You can start them in either order, because the transport keeps dialing until it connects.
 //!
 //! The transport may drop messages when a connection breaks or a queue is full, and it never retransmits. Like Raft,
 //! this example therefore resends unacknowledged messages itself.

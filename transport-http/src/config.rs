@@ -24,7 +24,7 @@ use crate::{
 pub const DEFAULT_SERVER_VERSION: Version = Version::new(3, 6, 0);
 
 /// The shortest read timeout that an etcd member can have. etcd 3.4 has no flag to change it.
-const PEER_READ_TIMEOUT_MIN: Duration = Duration::from_secs(5);
+const MIN_PEER_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Configures a [`Transport`](crate::Transport).
 ///
@@ -162,7 +162,7 @@ impl TransportConfig {
 
     /// Returns the link heartbeat interval, chosen so that three heartbeats fit within any peer's read timeout.
     pub(crate) fn link_heartbeat_period(&self) -> Duration {
-        self.read_timeout.min(PEER_READ_TIMEOUT_MIN) / 3
+        self.read_timeout.min(MIN_PEER_READ_TIMEOUT) / 3
     }
 }
 

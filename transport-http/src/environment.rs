@@ -30,7 +30,7 @@ use crate::{
     net::{PeerUrl, connection_limit::ConnectionLimit, dialer::Dialer, url_picker::UrlPicker},
     observe::{
         activity::Activity,
-        link::{LINK_EVENTS_MAX, LinkEvent},
+        link::{LinkEvent, MAX_LINK_EVENTS},
         log_fields::message_type,
         metrics::{Metrics, PeerMetrics},
     },
@@ -81,7 +81,7 @@ impl Environment {
             metrics,
             takes_wrapped: callbacks.takes_wrapped(),
             callbacks,
-            link_events: broadcast::Sender::new(LINK_EVENTS_MAX),
+            link_events: broadcast::Sender::new(MAX_LINK_EVENTS),
             tracker: TaskTracker::new(),
             cancel: CancellationToken::new(),
             runtime,
@@ -153,7 +153,7 @@ impl PeerContext {
         })
     }
 
-    /// Spawns a task that is cancelled when the member is removed.
+    /// Spawns a task that is canceled when the member is removed.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let cancel = self.cancel.clone();
         self.env.spawn(async move {

@@ -32,7 +32,7 @@ use crate::{
     environment::PeerContext,
     net::{
         dialer::Dialer,
-        http_connection::{HttpConnection, RESPONSE_BYTES_MAX, is_connection_closed},
+        http_connection::{HttpConnection, MAX_RESPONSE_BYTES, is_connection_closed},
     },
     queue::{encoded_message::EncodedMessage, metered_queue::InFlightMessages},
     raft::SnapshotStatus,
@@ -278,7 +278,7 @@ impl Pipeline {
             let head = response_future.await?;
             check(
                 &head,
-                &connection.collect(time_limit, RESPONSE_BYTES_MAX).await?,
+                &connection.collect(time_limit, MAX_RESPONSE_BYTES).await?,
             )
         };
         let result = exchange.await;
@@ -288,7 +288,7 @@ impl Pipeline {
     }
 }
 
-/// A guard that reports a posted snapshot's outcome to Raft when dropped, even if the worker is cancelled.
+/// A guard that reports a posted snapshot's outcome to Raft when dropped, even if the worker is canceled.
 struct PostedSnapshot<'a> {
     peer: &'a PeerContext,
     status: SnapshotStatus,

@@ -27,9 +27,9 @@ use crate::{
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 const UNHEALTHY_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 const HEALTHY_REPORT_INTERVAL: Duration = Duration::from_secs(30);
-const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(1);
+const MAX_CLOCK_DRIFT: Duration = Duration::from_secs(1);
 /// Maximum size of a probe response, in bytes. A larger response fails the probe. Normal ones are about 50 bytes.
-const RESPONSE_BYTES_MAX: usize = 4096;
+const MAX_RESPONSE_BYTES: usize = 4096;
 
 /// The names of the two probers that etcd runs for each peer, as they appear in its logs.
 const ROUND_TRIPPERS: [&str; 2] = ["ROUND_TRIPPER_SNAPSHOT", "ROUND_TRIPPER_RAFT_MESSAGE"];
@@ -189,7 +189,7 @@ impl Prober {
         let started = Instant::now();
         let sending = connection.send(&Method::GET, PROBING_PATH, headers, empty_body, time_limit);
         let head = sending.await?;
-        let body = connection.collect(time_limit, RESPONSE_BYTES_MAX).await?;
+        let body = connection.collect(time_limit, MAX_RESPONSE_BYTES).await?;
         let elapsed = started.elapsed();
         if head.status != StatusCode::OK {
             return Err(ProbeError::Status(head.status));
@@ -211,7 +211,7 @@ impl Prober {
                 error = %error,
                 "prober detected unhealthy status"
             );
-        } else if stats.clock_drift > CLOCK_DRIFT_MAX.as_secs_f64() {
+        } else if stats.clock_drift > MAX_CLOCK_DRIFT.as_secs_f64() {
             tracing::warn!(
                 "round-tripper-name" = round_tripper,
                 "remote-peer-id" = %self.peer.id,

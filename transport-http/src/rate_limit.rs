@@ -26,7 +26,7 @@ impl RateLimit {
         RateLimit { clock, limiter }
     }
 
-    /// Waits until `cells` are available, which must not exceed the burst size. A cancelled wait consumes nothing.
+    /// Waits until `cells` are available, which must not exceed the burst size. A canceled wait consumes nothing.
     pub(crate) async fn wait(&self, cells: NonZeroU32) {
         while let Ok(Err(not_until)) = self.limiter.check_n(cells) {
             sleep(not_until.wait_time_from(self.clock.now())).await;

@@ -377,9 +377,10 @@ impl<R: Raft> Transport<R> {
             if self.is_forbidden_id(id) || peer_table.context(id).is_some() {
                 return (None, Vec::new());
             }
-            let (has_capacity, evicted) = match pinned {
-                true => (true, Vec::new()),
-                false => peer_table.evict_remotes(env.config.limits.remotes),
+            let (has_capacity, evicted) = if pinned {
+                (true, Vec::new())
+            } else {
+                peer_table.evict_remotes(env.config.limits.remotes)
             };
             if has_capacity {
                 let remote = Arc::new(Remote::new(env, id, urls, pinned));
@@ -413,7 +414,7 @@ impl<R: Raft> Transport<R> {
     }
 }
 
-/// Periodically removes remotes that have expired or whose member was removed, until cancelled.
+/// Periodically removes remotes that have expired or whose member was removed, until canceled.
 async fn remove_expired_remotes<R: Raft>(
     state: Weak<TransportState<R>>,
     cancel: CancellationToken,
@@ -436,7 +437,7 @@ async fn remove_expired_remotes<R: Raft>(
     }
 }
 
-/// Runs until cancelled, freeing the cache of encoded entries whenever no append has been sent for one link heartbeat
+/// Runs until canceled, freeing the cache of encoded entries whenever no append has been sent for one link heartbeat
 /// period.
 async fn clear_idle_cache(env: Arc<Environment>) {
     let period = env.config.link_heartbeat_period();

@@ -57,11 +57,11 @@ const SPOKES: u64 = 8;
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// One step of the clock. The sockets are polled between two steps.
 const STEP: Duration = Duration::from_millis(20);
-const IDLE_PEER_BYTES_MAX: usize = 256 << 10;
+const MAX_IDLE_PEER_BYTES: usize = 256 << 10;
 /// The limit for a message with a 256-byte payload. By comparison, a read buffer is at least 8 KiB.
-const RETAINED_MESSAGE_BYTES_MAX: usize = 1 << 10;
+const MAX_RETAINED_MESSAGE_BYTES: usize = 1 << 10;
 /// One allocation for a message's entry list, plus a fraction for buffers shared by many messages.
-const ALLOCATIONS_MAX: f64 = 1.1;
+const MAX_ALLOCATIONS: f64 = 1.1;
 
 /// A mock Raft that counts messages.
 #[derive(Default)]
@@ -188,7 +188,7 @@ async fn idle_peer_memory_and_allocations_per_message_are_bounded() {
         hub.exchange(messages, spoke).await;
         let allocations = (ALLOCATION_COUNT.load(Relaxed) - before) as f64 / MESSAGES as f64;
         println!("{allocations:.3} allocations per message");
-        assert!(allocations <= ALLOCATIONS_MAX);
+        assert!(allocations <= MAX_ALLOCATIONS);
     }
     // hyper retains read buffers once they have grown, so send a burst on every stream in both directions.
     for (id, spoke) in &spokes {
@@ -206,7 +206,7 @@ async fn idle_peer_memory_and_allocations_per_message_are_bounded() {
     let wait_for_shrink = async {
         loop {
             let bytes_per_peer = LIVE_BYTES.load(Relaxed).saturating_sub(baseline_bytes) / peers;
-            if bytes_per_peer <= IDLE_PEER_BYTES_MAX {
+            if bytes_per_peer <= MAX_IDLE_PEER_BYTES {
                 return bytes_per_peer;
             }
             // An idle stream frees some memory with each link heartbeat.
@@ -228,7 +228,7 @@ async fn idle_peer_memory_and_allocations_per_message_are_bounded() {
     }
     let bytes_per_message = LIVE_BYTES.load(Relaxed).saturating_sub(before) / SINGLE_MESSAGES;
     assert!(
-        bytes_per_message <= RETAINED_MESSAGE_BYTES_MAX,
+        bytes_per_message <= MAX_RETAINED_MESSAGE_BYTES,
         "{bytes_per_message} bytes for a kept message"
     );
 }

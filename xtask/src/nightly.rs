@@ -18,12 +18,13 @@ pub fn nightly(cli::Nightly { text, long }: cli::Nightly) -> Result<()> {
         !workspace::uses_test_builds(),
         "its results are about an optimised server, so unset SERVER_PROFILE"
     );
-    let (stages, dir) = match long {
-        true => (
+    let (stages, dir) = if long {
+        (
             jobs::LONG,
             concat!("nightly/long-", env!("CARGO_PKG_VERSION")),
-        ),
-        false => (jobs::GATE, "nightly/gate"),
+        )
+    } else {
+        (jobs::GATE, "nightly/gate")
     };
     let series = Series::open(dir)?;
     let names = stages.concat().concat();

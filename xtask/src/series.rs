@@ -133,9 +133,10 @@ impl Series {
 /// Returns the names that contain `filter`.
 pub fn select<'a>(names: &[&'a str], filter: &str) -> Result<Vec<&'a str>> {
     let names = Vec::from_iter(names.iter().copied().filter(|name| name.contains(filter)));
-    match names.is_empty() {
-        true => bail!("no workflow contains `{filter}`"),
-        false => Ok(names),
+    if names.is_empty() {
+        bail!("no workflow contains `{filter}`")
+    } else {
+        Ok(names)
     }
 }
 

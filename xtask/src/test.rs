@@ -25,7 +25,7 @@ use self::{
 
 /// The number of concurrent tests, per core and in total. Most tests wait for timers, disks and other processes.
 const JOBS_PER_CORE: usize = 6;
-const JOBS_MAX: usize = 32;
+const MAX_JOBS: usize = 32;
 /// A test that runs this long is considered hung. The slowest take a few minutes when run concurrently with the others.
 const TEST_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Unit tests that simulate thousands of crashes. `--fast` leaves them out.
@@ -108,7 +108,7 @@ pub fn test(options: cli::Test) -> Result<()> {
     }
 
     let cores = thread::available_parallelism().map_or(1, usize::from);
-    let concurrency = options.jobs.unwrap_or(JOBS_MAX.min(JOBS_PER_CORE * cores));
+    let concurrency = options.jobs.unwrap_or(MAX_JOBS.min(JOBS_PER_CORE * cores));
     let mut pool = Pool::new("test-output", TEST_TIMEOUT)?;
     pool.stop_on_signals()?;
     pool.run(jobs, concurrency.max(1))?;

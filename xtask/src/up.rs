@@ -112,9 +112,10 @@ fn assign_default_ports(cluster: &mut Cluster) -> Option<UdpSocket> {
             (&mut member.client_url, port),
             (&mut member.peer_url, port + 1),
         ] {
-            match port_lock.is_some() && TcpListener::bind(("127.0.0.1", port)).is_ok() {
-                true => *url = format!("http://127.0.0.1:{port}"),
-                false => println!("port {port} is taken, so {} uses {url}", member.name),
+            if port_lock.is_some() && TcpListener::bind(("127.0.0.1", port)).is_ok() {
+                *url = format!("http://127.0.0.1:{port}")
+            } else {
+                println!("port {port} is taken, so {} uses {url}", member.name)
             }
         }
     }

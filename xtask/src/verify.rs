@@ -14,7 +14,7 @@ const LIGHT_BUILDS: [(&str, &str); 2] = [
 ];
 
 /// The maximum number of crates in a light build, including the crate itself and build dependencies.
-const LIGHT_CRATES_MAX: usize = 140;
+const MAX_LIGHT_CRATES: usize = 140;
 
 /// Runs all checks; `--no-tests` skips the tests. Does not modify any file.
 pub fn verify(skip_tests: bool) -> Result<()> {
@@ -85,8 +85,8 @@ fn check_light_builds() -> Result<()> {
         let tree = format!("cargo tree {build} --edges normal,build --prefix none");
         let count = count_crates(&workspace::output_of(&mut workspace::command(&tree))?);
         println!("{name} with {features} needs {count} crates");
-        if count > LIGHT_CRATES_MAX {
-            bail!("the limit is {LIGHT_CRATES_MAX} crates; `{tree}` lists them");
+        if count > MAX_LIGHT_CRATES {
+            bail!("the limit is {MAX_LIGHT_CRATES} crates; `{tree}` lists them");
         }
         let mut lints = workspace::cargo(&format!("clippy --quiet {build} -- -D warnings"));
         timed(name, || workspace::run(&mut lints))?;

@@ -38,7 +38,7 @@ const READS_PER_TXN: usize = 100;
 /// Delay after an error.
 const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 /// Memory budget for the requests of all clients. If it would be exceeded, several clients put the same key.
-const REQUESTS_BYTES_MAX: usize = 64 << 20;
+const MAX_REQUESTS_BYTES: usize = 64 << 20;
 
 /// A group of clients that target one member.
 #[derive(Deserialize)]
@@ -91,7 +91,7 @@ struct ClientGroup {
 pub(crate) async fn run(load: Load) -> BenchResult<Value> {
     let clients = load.connections * load.clients_per_connection;
     let distinct_requests = match load.work {
-        Workload::Put(bytes) => clients.min(REQUESTS_BYTES_MAX / bytes),
+        Workload::Put(bytes) => clients.min(MAX_REQUESTS_BYTES / bytes),
         _ => 1,
     };
     let encode = if load.gateway {
@@ -138,9 +138,10 @@ pub(crate) async fn run(load: Load) -> BenchResult<Value> {
 impl ClientGroup {
     async fn stay_connected(self: Arc<ClientGroup>, number: usize) {
         loop {
-            let result = match self.load.gateway {
-                true => self.run_gateway_client(number).await,
-                false => self.run_grpc_clients(number).await,
+            let result = if self.load.gateway {
+                self.run_gateway_client(number).await
+            } else {
+                self.run_grpc_clients(number).await
             };
             if let Err(error) = result {
                 self.record_result(Err(error)).await;

@@ -36,17 +36,17 @@ const WRITE_BYTES: usize = 256 << 10;
 /// When the file grows, an extra eighth of its size is preallocated, within the bounds below. The upper bound matches
 /// bbolt (db.go, `AllocSize`).
 const RESERVE_DIVISOR: u64 = 8;
-const RESERVE_BYTES_MIN: u64 = 64 << 10;
-const RESERVE_BYTES_MAX: u64 = 16 << 20;
+const MIN_RESERVE_BYTES: u64 = 64 << 10;
+const MAX_RESERVE_BYTES: u64 = 16 << 20;
 /// The file counts as fragmented when more than `1 / FRAGMENTED_DIVISOR` of its pages, and more than
-/// `FRAGMENTED_PAGES_MIN` pages, are free. In a fragmented file, leaves are kept short enough to fit into the existing
+/// `MIN_FRAGMENTED_PAGES` pages, are free. In a fragmented file, leaves are kept short enough to fit into the existing
 /// runs of free pages. This is not done otherwise, because short leaves waste more space.
 const FRAGMENTED_DIVISOR: u64 = 64;
-const FRAGMENTED_PAGES_MIN: u64 = 64;
+const MIN_FRAGMENTED_PAGES: u64 = 64;
 /// Readers are considered to block page reuse when the pages pinned only by readers exceed both `1 / PINNED_DIVISOR` of
-/// the file and `PINNED_PAGES_MIN`.
+/// the file and `MIN_PINNED_PAGES`.
 const PINNED_DIVISOR: u64 = 32;
-const PINNED_PAGES_MIN: u64 = 32;
+const MIN_PINNED_PAGES: u64 = 32;
 
 /// The writer's page bookkeeping, which persists across transactions.
 #[derive(Debug, Default)]
@@ -164,7 +164,7 @@ impl Writer {
             .map(|run| run.pages)
             .sum();
         self.pending_pages - pinned_by_metas
-            > PINNED_PAGES_MIN.max(self.freelist.high_water() / PINNED_DIVISOR)
+            > MIN_PINNED_PAGES.max(self.freelist.high_water() / PINNED_DIVISOR)
     }
 
     pub(crate) fn has_pending(&self) -> bool {
@@ -302,7 +302,7 @@ impl<'a> Transaction<'a> {
         let freelist = &mut self.writer.freelist;
         let end = freelist.high_water();
         self.packs_tightly
-            || freelist.free_pages() <= FRAGMENTED_PAGES_MIN.max(end / FRAGMENTED_DIVISOR)
+            || freelist.free_pages() <= MIN_FRAGMENTED_PAGES.max(end / FRAGMENTED_DIVISOR)
             || freelist.find_free_run(to_pages as u64) < end
             || freelist.find_free_run(from_pages as u64) == end
     }
@@ -441,7 +441,7 @@ impl<'a> Transaction<'a> {
             return Ok(());
         }
         let disk = &self.file.disk;
-        let extra = (end / RESERVE_DIVISOR).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX);
+        let extra = (end / RESERVE_DIVISOR).clamp(MIN_RESERVE_BYTES, MAX_RESERVE_BYTES);
         let preallocated_end = (end + extra).next_multiple_of(self.page_size() as u64);
         let reserved = match disk.reserve(preallocated_end) {
             Err(error) if is_disk_full(&error) => disk.reserve(end).map(|()| end),

@@ -33,8 +33,8 @@ const DEFAULT_PAGE_SIZE: usize = 4096;
 const HEADROOM_DIVISOR: u64 = 8;
 /// Even if the file has reached its size limit, a commit may allocate 1% of that limit, clamped to these page counts.
 /// Otherwise it would be impossible to free space in a full file.
-const SPARE_PAGES_MIN: u64 = 8;
-const SPARE_PAGES_MAX: u64 = 64;
+const MIN_SPARE_PAGES: u64 = 8;
+const MAX_SPARE_PAGES: u64 = 64;
 /// Number of further commits after which the pages released by a commit become free.
 pub(super) const COMMITS_UNTIL_FREE: u32 = 2;
 /// While views pin old pages, a size-limited commit may only grow the file to this percentage of the limit.
@@ -244,9 +244,10 @@ impl Database {
     /// Locks the writer, or returns an error if an earlier write has failed.
     pub(super) fn lock_writer(&self) -> Result<MutexGuard<'_, Writer>, BoltError> {
         let writer = self.writer.lock();
-        match writer.has_failed {
-            true => Err(BoltError::Failed),
-            false => Ok(writer),
+        if writer.has_failed {
+            Err(BoltError::Failed)
+        } else {
+            Ok(writer)
         }
     }
 
@@ -349,7 +350,7 @@ fn rewrite_meta(file: &PageFile, txid: u64) -> Result<(), BoltError> {
 
 /// Returns how many pages a commit may still allocate when the file has reached a limit of `limit` pages.
 pub(super) fn spare_pages(limit: u64) -> u64 {
-    (limit / 100).clamp(SPARE_PAGES_MIN, SPARE_PAGES_MAX)
+    (limit / 100).clamp(MIN_SPARE_PAGES, MAX_SPARE_PAGES)
 }
 
 fn is_valid_size(change: &Change<'_>) -> bool {

@@ -155,9 +155,10 @@ impl Defragmentation {
         let headroom = limit.map_or(growth, |limit| {
             (limit.saturating_sub(base) / 2).max(spare_pages(limit))
         });
-        match self.disk_is_full {
-            true => end,
-            false => end.max(base + growth.min(headroom)),
+        if self.disk_is_full {
+            end
+        } else {
+            end.max(base + growth.min(headroom))
         }
     }
 }
@@ -217,9 +218,10 @@ impl Database {
         let disk_time_before = self.writer.lock().disk_time;
         let is_complete = self.defragment_step(progress)?;
         progress.disk_time = self.writer.lock().disk_time - disk_time_before;
-        match is_complete && progress.has_given_up {
-            true => Err(BoltError::Full),
-            false => Ok(is_complete),
+        if is_complete && progress.has_given_up {
+            Err(BoltError::Full)
+        } else {
+            Ok(is_complete)
         }
     }
 
@@ -285,9 +287,10 @@ impl Database {
             Phase::Slide(pages) => {
                 // Do not move a page towards the end of the file until the pages released by the last commit are free.
                 // They may enlarge the free space in front of that page enough to hold it.
-                let on_blocked = match self.can_reuse_released_pages(progress) {
-                    true => OnBlocked::Evacuate(progress.max_pages(self)),
-                    false => OnBlocked::Stop,
+                let on_blocked = if self.can_reuse_released_pages(progress) {
+                    OnBlocked::Evacuate(progress.max_pages(self))
+                } else {
+                    OnBlocked::Stop
                 };
                 self.move_batch(progress, pages, on_blocked)?;
             }
@@ -324,9 +327,10 @@ impl Database {
         if self.newest_txid() == progress.last_write_txid {
             return self.commit_empty();
         }
-        match progress.awaits_views {
-            true => progress.awaited_txid = Some(progress.last_write_txid),
-            false => self.end_round(progress),
+        if progress.awaits_views {
+            progress.awaited_txid = Some(progress.last_write_txid)
+        } else {
+            self.end_round(progress)
         }
         Ok(())
     }

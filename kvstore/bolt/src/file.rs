@@ -29,9 +29,9 @@ use crate::cache::Cache;
 /// Maximum number of pages that a long scan fetches in one read.
 pub(super) const MAX_READ_AHEAD_PAGES: u64 = 64;
 /// Leaves are fetched in one read if their page IDs differ by at most this much.
-const GAP_PAGES_MAX: u64 = 4;
+const MAX_GAP_PAGES: u64 = 4;
 /// Maximum tree depth. Even with only two children per branch, a deeper tree would not fit on any disk.
-pub(super) const DEPTH_MAX: usize = 40;
+pub(super) const MAX_DEPTH: usize = 40;
 
 /// A page, or the index of a leaf whose values have not been read yet.
 #[derive(Clone, Debug)]
@@ -186,7 +186,7 @@ impl PageFile {
         for index in rest {
             let previous = page_ids[page_ids.len() - 1];
             let next = branch.child(index);
-            let is_near = next > previous && next - previous <= GAP_PAGES_MAX;
+            let is_near = next > previous && next - previous <= MAX_GAP_PAGES;
             if !is_near || next >= (first + read_ahead).min(high_water) {
                 break;
             }
@@ -245,7 +245,7 @@ impl<'f> Leaves<'f> {
                 PageOrLeafIndex::Page(page) if !page.is_leaf => page,
                 leaf => break leaf,
             };
-            if branches.len() == DEPTH_MAX || page.len() == 0 {
+            if branches.len() == MAX_DEPTH || page.len() == 0 {
                 return Err(corrupt_page(
                     page.id,
                     "the B+tree is too deep, or ends in a branch page",

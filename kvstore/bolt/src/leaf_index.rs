@@ -23,7 +23,7 @@ use super::{
 /// equally large rows has fewer rows than this, so it never gets a leaf index.
 const PARTIAL_READ_DIVISOR: usize = 8;
 /// Two values are fetched in one read if at most this many bytes lie between them.
-const GAP_BYTES_MAX: usize = 4096;
+const MAX_GAP_BYTES: usize = 4096;
 
 /// The keys of a leaf and the locations of its values.
 #[derive(Clone, Debug)]
@@ -95,7 +95,7 @@ impl LeafIndex {
         }
         let mut values = Vec::with_capacity(positions.len());
         let is_near =
-            |a: &usize, b: &usize| self.span(*b).start <= self.span(*a).end + GAP_BYTES_MAX;
+            |a: &usize, b: &usize| self.span(*b).start <= self.span(*a).end + MAX_GAP_BYTES;
         for run in positions.chunk_by(is_near) {
             let start = self.span(run[0]).start;
             let end = self.span(run[run.len() - 1]).end;

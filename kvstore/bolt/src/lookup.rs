@@ -6,7 +6,7 @@ use std::ops::{ControlFlow, Range};
 
 use super::{
     BoltError, VisitFound, corrupt_page,
-    file::{DEPTH_MAX, MAX_READ_AHEAD_PAGES, PageFile, PageOrLeafIndex},
+    file::{MAX_DEPTH, MAX_READ_AHEAD_PAGES, PageFile, PageOrLeafIndex},
     page::Page,
 };
 
@@ -65,7 +65,7 @@ impl Lookup<'_, '_> {
                 "expected a leaf page, found a branch page",
             ));
         }
-        if depth == DEPTH_MAX || branch.len() == 0 {
+        if depth == MAX_DEPTH || branch.len() == 0 {
             let reason = "the B+tree is too deep, or ends in a branch page";
             return Err(corrupt_page(branch.id, reason));
         }

@@ -9,7 +9,7 @@ use super::{
     BoltError, NO_FREELIST,
     commit::Writer,
     corrupt_page,
-    file::{DEPTH_MAX, PageFile},
+    file::{MAX_DEPTH, PageFile},
     freelist::Freelist,
     meta::{Meta, read_metas},
     node::Kind,
@@ -24,7 +24,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The clock is read once per this many branches and leaves.
 const PAGES_PER_CLOCK_READ: u64 = 64;
 /// Maximum number of buckets in a file. etcd uses ten.
-const BUCKETS_MAX: usize = 1024;
+const MAX_BUCKETS: usize = 1024;
 
 /// Receives a bucket's name and one of its leaves.
 type VisitLeaf<'a> = dyn FnMut(&[u8], &Page) + 'a;
@@ -246,7 +246,7 @@ impl<'f> Walk<'f> {
             }
             return Ok(());
         }
-        if depth == DEPTH_MAX {
+        if depth == MAX_DEPTH {
             return corrupt("the tree is too deep");
         }
         for index in 0..=last {
@@ -277,7 +277,7 @@ fn check_leaf_rows(page: &Page, tree: &mut Tree<'_>) -> Result<(), BoltError> {
             (Kind::Row, None) => {}
             (Kind::Row, Some(_)) => return corrupt("a record is not inside any bucket"),
             (Kind::Bucket, None) => return corrupt("nested buckets are not supported"),
-            (Kind::Bucket, Some(list)) if list.len() == BUCKETS_MAX => {
+            (Kind::Bucket, Some(list)) if list.len() == MAX_BUCKETS => {
                 return corrupt("too many buckets");
             }
             (Kind::Bucket, Some(list)) => {
@@ -329,7 +329,7 @@ impl PreviousCommitPages<'_> {
         }
         let page = self.file.load(page_id, self.high_water)?;
         let pages = page.pages(self.file.page_size);
-        if depth > DEPTH_MAX || !self.freelist.mark_used(page_id, pages) {
+        if depth > MAX_DEPTH || !self.freelist.mark_used(page_id, pages) {
             return Err(corrupt_page(page_id, "the page is referenced twice"));
         }
         self.runs.push((page_id, pages));

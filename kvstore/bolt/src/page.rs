@@ -16,7 +16,7 @@ use super::{
 };
 
 /// Maximum page length in bytes: enough for the maximum number of elements plus one row of the maximum size.
-const BYTES_MAX: u64 = VALUE_BYTES_MAX as u64 + (4 << 20);
+const MAX_BYTES: u64 = VALUE_BYTES_MAX as u64 + (4 << 20);
 
 /// A leaf or branch with its overflow pages.
 #[derive(Clone, Debug)]
@@ -70,7 +70,7 @@ impl Header {
                 "the page extends past the end of the file",
             ));
         }
-        if pages * page_size as u64 > BYTES_MAX {
+        if pages * page_size as u64 > MAX_BYTES {
             return Err(corrupt_page(page_id, "the page exceeds the maximum size"));
         }
         Ok(Header {
@@ -240,10 +240,12 @@ impl Page {
         let (key, value) = self.row(index);
         let flags =
             u32_at(&self.bytes, PAGE_HEADER_SIZE + index * ELEMENT_SIZE).unwrap_or_default();
-        let kind = match self.is_leaf {
-            true if flags & BUCKET_LEAF_FLAG != 0 => Kind::Bucket,
-            true => Kind::Row,
-            false => Kind::Child(self.child(index)),
+        let kind = if self.is_leaf && flags & BUCKET_LEAF_FLAG != 0 {
+            Kind::Bucket
+        } else if self.is_leaf {
+            Kind::Row
+        } else {
+            Kind::Child(self.child(index))
         };
         Element { key, value, kind }
     }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use super::{
     BoltError,
-    file::{DEPTH_MAX, PageFile},
+    file::{MAX_DEPTH, PageFile},
     freelist::Freelist,
     page::{Header, Page},
 };
@@ -24,7 +24,7 @@ const WINDOW_BYTES: u64 = 8 << 20;
 /// Adjacent pages are coalesced into reads of about this size.
 const READ_BYTES: u64 = 256 << 10;
 /// Maximum length that is assumed for a leaf. Longer ones are read on their own.
-const LEAF_BYTES_MAX: u64 = 2 << 20;
+const MAX_LEAF_BYTES: u64 = 2 << 20;
 /// Linux may truncate a longer hint to the device's read-ahead size, which defaults to this value.
 const HINT_BYTES: u64 = 128 << 10;
 
@@ -76,7 +76,7 @@ impl<'f> ReadAhead<'f> {
         depth: usize,
         height: &mut Option<usize>,
     ) -> Option<()> {
-        if depth > DEPTH_MAX || !self.starts.is_free(page_id) {
+        if depth > MAX_DEPTH || !self.starts.is_free(page_id) {
             return None;
         }
         self.starts.mark_used(page_id, 1);
@@ -170,7 +170,7 @@ impl<'f> ReadAhead<'f> {
     /// page, but free pages may lie in between. While free pages make up most of what has been read, this assumes the
     /// average length.
     fn likely_end(&self, page_id: u64) -> u64 {
-        let mut pages = LEAF_BYTES_MAX / self.file.page_size as u64;
+        let mut pages = MAX_LEAF_BYTES / self.file.page_size as u64;
         if self.read_pages > 2 * self.used_pages {
             pages = pages.min(self.used_pages.div_ceil(self.loaded.max(1) as u64));
         }

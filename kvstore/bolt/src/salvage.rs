@@ -18,7 +18,7 @@ pub use self::overlay::Overlay;
 use super::{
     BoltError, PAGE_HEADER_SIZE, corrupt_page,
     disk::Disk,
-    file::{DEPTH_MAX, PageFile},
+    file::{MAX_DEPTH, PageFile},
     freelist::Freelist,
     meta::read_metas,
     node::Kind,
@@ -257,9 +257,10 @@ impl Walk {
         let page_size = self.source.file.page_size;
         let page = self.load(page_id).and_then(|page| {
             check(tree, &page, &bounds, depth).map_err(|reason| corrupt_page(page_id, reason))?;
-            match self.unreached.mark_used(page_id, page.pages(page_size)) {
-                true => Ok(page),
-                false => Err(corrupt_page(page_id, "the page is referenced twice")),
+            if self.unreached.mark_used(page_id, page.pages(page_size)) {
+                Ok(page)
+            } else {
+                Err(corrupt_page(page_id, "the page is referenced twice"))
             }
         });
         let page = match page {
@@ -335,7 +336,7 @@ fn check(tree: &Tree, page: &Page, (from, to): &Bounds, depth: usize) -> Result<
         return Err("the page has keys outside the range that its parent page allows");
     }
     if !page.is_leaf {
-        let fits = depth < tree.height.unwrap_or(DEPTH_MAX);
+        let fits = depth < tree.height.unwrap_or(MAX_DEPTH);
         return fits.ok_or("the tree is too deep");
     }
     if tree.height.is_some_and(|height| height != depth) {

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::{
     BoltError, PAGE_HEADER_SIZE, corrupt_page,
-    file::{DEPTH_MAX, PageFile},
+    file::{MAX_DEPTH, PageFile},
     page::{Header, Page},
     state::State,
     tree::Root,
@@ -176,7 +176,7 @@ fn find_page_starts(file: &PageFile, state: &State) -> Result<Vec<PageStart>, Bo
             }
             for index in level.clone() {
                 let branch = load(starts[index])?;
-                let exceeds_limits = depth == DEPTH_MAX || starts.len() as u64 > state.high_water;
+                let exceeds_limits = depth == MAX_DEPTH || starts.len() as u64 > state.high_water;
                 if branch.is_leaf || branch.len() == 0 || exceeds_limits {
                     return Err(corrupt_page(
                         branch.id,

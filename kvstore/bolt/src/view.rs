@@ -14,7 +14,7 @@ use bytes::Bytes;
 use super::{
     BoltError, Visit, VisitFound, corrupt_page,
     disk::{DatabaseFile, Disk},
-    file::{DEPTH_MAX, Leaves, PageFile, PageOrLeafIndex},
+    file::{Leaves, MAX_DEPTH, PageFile, PageOrLeafIndex},
     lookup::Lookup,
     meta::new_meta,
     open,
@@ -128,7 +128,7 @@ impl FileView {
         let page_size = self.file.page_size as u64;
         let high_water = self.state.high_water;
         // All leaves have the same depth, so only the first one has to be read to recognize the others.
-        let mut height = DEPTH_MAX;
+        let mut height = MAX_DEPTH;
         for key in keys {
             let mut page_id = *root;
             let mut depth = 0;
@@ -151,7 +151,7 @@ impl FileView {
 
     fn find_leaf(&self, root: u64, key: &[u8]) -> Result<PageOrLeafIndex, BoltError> {
         let mut page_id = root;
-        for _ in 0..=DEPTH_MAX {
+        for _ in 0..=MAX_DEPTH {
             let node = self.file.fetch(page_id, self.state.high_water)?;
             let page = node.keys();
             if page.is_leaf {

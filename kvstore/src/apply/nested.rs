@@ -4,7 +4,7 @@
 //! `--max-txn-ops` levels, which defaults to 128. Every entry in the raft log must be applied, so this module decodes
 //! `TxnRequest` and `RequestOp` itself.
 //!
-//! Invariant: the recursion depth never exceeds [`NESTING_MAX`], whatever the input.
+//! Invariant: the recursion depth never exceeds [`MAX_NESTING`], whatever the input.
 
 use bytes::Bytes;
 use prost::Message;
@@ -17,7 +17,7 @@ use crate::{
 
 /// Maximum transaction nesting depth, including the outermost transaction. This is twice etcd's default limit, and fits
 /// on the apply thread's stack.
-pub(super) const NESTING_MAX: usize = 256;
+pub(super) const MAX_NESTING: usize = 256;
 
 /// The field number of `txn` in `InternalRaftRequest`.
 const TXN: u64 = 6;
@@ -39,8 +39,8 @@ pub(super) fn decode(data: &Bytes) -> Result<InternalRaftRequest, EntryError> {
 }
 
 fn decode_txn(data: &Bytes, depth: usize) -> Result<TxnRequest, EntryError> {
-    if depth > NESTING_MAX {
-        return Err(EntryError::TooDeep(NESTING_MAX));
+    if depth > MAX_NESTING {
+        return Err(EntryError::TooDeep(MAX_NESTING));
     }
     let mut txn = TxnRequest::default();
     for_each_field(data, |field| {
@@ -142,14 +142,14 @@ mod tests {
 
     #[test]
     fn decodes_the_same_as_prost_and_supports_deeper_nesting() {
-        for depth in [1, 2, 20, 49, 50, 128, NESTING_MAX] {
+        for depth in [1, 2, 20, 49, 50, 128, MAX_NESTING] {
             let request = request(depth);
             let data = Bytes::from(request.encode_to_vec());
             let prost_result = InternalRaftRequest::decode(data.clone());
             assert_eq!(prost_result.is_ok(), depth < 50, "{depth}");
             assert_eq!(decode(&data).unwrap(), request, "{depth}");
         }
-        let data = Bytes::from(request(NESTING_MAX + 1).encode_to_vec());
+        let data = Bytes::from(request(MAX_NESTING + 1).encode_to_vec());
         let error = decode(&data).unwrap_err().to_string();
         assert_eq!(
             error,

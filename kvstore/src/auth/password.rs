@@ -21,7 +21,7 @@ pub const COST_DEFAULT: u32 = 10;
 pub const COST_MAX: u32 = 31;
 
 /// Maximum password length in bytes that bcrypt supports.
-const PASSWORD_BYTES_MAX: usize = 72;
+const MAX_PASSWORD_BYTES: usize = 72;
 
 /// The password is longer than bcrypt supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,7 +30,7 @@ pub struct PasswordTooLong;
 
 /// Hashes a password. `salt` must be random; `cost` is clamped to the valid range.
 pub fn hash(password: &[u8], salt: [u8; 16], cost: u32) -> Result<String, PasswordTooLong> {
-    if password.len() > PASSWORD_BYTES_MAX {
+    if password.len() > MAX_PASSWORD_BYTES {
         return Err(PasswordTooLong);
     }
     Ok(hash_unchecked(

@@ -27,7 +27,7 @@ use crate::{
 const OP_OVERHEAD_BYTES: usize = 128;
 /// Maximum number of queued compactions. If the queue is full, a new compaction is merged into the last one, which has
 /// the same end result.
-const COMPACTIONS_MAX: usize = 64;
+const MAX_COMPACTIONS: usize = 64;
 
 /// Called with the result of a defragmentation.
 type OnDefragmented = Box<dyn FnOnce(Result<(), FatalError>) + Send>;
@@ -361,7 +361,7 @@ impl Backlog {
         state.in_flight_bytes = 0;
         state.batches_committed += 1;
         for job in jobs {
-            let is_full = state.compactions.len() >= COMPACTIONS_MAX;
+            let is_full = state.compactions.len() >= MAX_COMPACTIONS;
             match state.compactions.back_mut().filter(|_| is_full) {
                 Some(last) => (last.revision, last.hash) = (job.revision, false),
                 None => state.compactions.push_back(job),

@@ -65,9 +65,10 @@ impl DefragRun {
     /// Returns the pause before the next step. It equals the time that the last step spent on disk I/O, which leaves
     /// the disk free for puts half of the time.
     pub(super) fn step_delay(&self) -> Duration {
-        match self.is_waiting {
-            true => POLL_INTERVAL,
-            false => self.progress.disk_time,
+        if self.is_waiting {
+            POLL_INTERVAL
+        } else {
+            self.progress.disk_time
         }
     }
 }

@@ -33,7 +33,7 @@ const SPREAD_PER_SECOND: u32 = 750;
 const REVOKE_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Maximum number of checkpoints per entry (etcd: `maxLeaseCheckpointBatchSize`).
-const CHECKPOINTS_MAX: usize = 1000;
+const MAX_CHECKPOINTS: usize = 1000;
 
 /// Interval between checkpoints of a lease (etcd: `defaultLeaseCheckpointInterval`).
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
@@ -271,7 +271,7 @@ impl Lessor {
     /// after the checkpoint interval.
     pub fn take_checkpoints(&mut self, now: Instant) -> Vec<LeaseCheckpoint> {
         let mut checkpoints = Vec::new();
-        for (due_at, id) in due_entries(&self.due_checkpoints, now, CHECKPOINTS_MAX) {
+        for (due_at, id) in due_entries(&self.due_checkpoints, now, MAX_CHECKPOINTS) {
             self.due_checkpoints.remove(&(due_at, id));
             let Some(timer) = self.timers.get_mut(&id) else {
                 continue;

@@ -15,9 +15,9 @@ use super::{
 };
 
 /// Maximum number of keys in a block. On average, an insertion shifts half of them.
-pub(crate) const BLOCK_KEYS_MAX: usize = 128;
+pub(crate) const MAX_BLOCK_KEYS: usize = 128;
 /// Maximum total length of the key names in a block that has more than one key.
-const BLOCK_BYTES_MAX: usize = 8 << 10;
+const MAX_BLOCK_BYTES: usize = 8 << 10;
 
 /// A run of adjacent keys in the index.
 #[derive(Debug, Default)]
@@ -39,8 +39,8 @@ impl Record {
     const INDIRECT: u64 = 1 << 63;
     const LEASED: u64 = 1 << 62;
     const SUB_SHIFT: u32 = 47;
-    const SUB_MAX: u32 = (1 << 15) - 1;
-    const MAIN_MAX: i64 = (1 << Self::SUB_SHIFT) - 1;
+    const MAX_SUB: u32 = (1 << 15) - 1;
+    const MAX_MAIN: i64 = (1 << Self::SUB_SHIFT) - 1;
 
     fn indirect(index: usize) -> Record {
         Record(Self::INDIRECT | index as u64, 0)
@@ -48,7 +48,7 @@ impl Record {
 
     /// Creates the inline record for an unmodified key. Returns `None` if the revision does not fit.
     fn inline(revision: Revision, shape: RowShape) -> Option<Record> {
-        let fits = (0..=Self::MAIN_MAX).contains(&revision.main) && revision.sub <= Self::SUB_MAX;
+        let fits = (0..=Self::MAX_MAIN).contains(&revision.main) && revision.sub <= Self::MAX_SUB;
         let lease = if shape.has_lease { Self::LEASED } else { 0 };
         let sub = u64::from(revision.sub) << Self::SUB_SHIFT;
         fits.then_some(Record(lease | sub | revision.main as u64, shape.bytes))
@@ -60,8 +60,8 @@ impl Record {
         if self.0 & Self::INDIRECT != 0 {
             return Ok((self.0 & !Self::INDIRECT) as usize);
         }
-        let main = self.0 as i64 & Self::MAIN_MAX;
-        let sub = (self.0 >> Self::SUB_SHIFT) as u32 & Self::SUB_MAX;
+        let main = self.0 as i64 & Self::MAX_MAIN;
+        let sub = (self.0 >> Self::SUB_SHIFT) as u32 & Self::MAX_SUB;
         let shape = RowShape {
             bytes: self.1,
             has_lease: self.0 & Self::LEASED != 0,
@@ -182,7 +182,7 @@ impl Block {
     }
 
     fn is_too_large(&self) -> bool {
-        self.len() > BLOCK_KEYS_MAX || (self.len() > 1 && self.names.bytes() > BLOCK_BYTES_MAX)
+        self.len() > MAX_BLOCK_KEYS || (self.len() > 1 && self.names.bytes() > MAX_BLOCK_BYTES)
     }
 
     fn split(&mut self, split_at: usize, new_blocks: &mut Vec<(Vec<u8>, Block)>) {
@@ -224,9 +224,9 @@ impl Block {
 
     /// Returns whether merging this block with `next` would give a block that is well below the size limits.
     pub(crate) fn can_merge_with(&self, next: &Block) -> bool {
-        self.len() + next.len() <= BLOCK_KEYS_MAX / 2
+        self.len() + next.len() <= MAX_BLOCK_KEYS / 2
             && self.names.uncompressed_bytes() + next.names.uncompressed_bytes()
-                <= BLOCK_BYTES_MAX / 2
+                <= MAX_BLOCK_BYTES / 2
     }
 
     /// Appends the keys of the next block.

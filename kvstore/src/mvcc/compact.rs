@@ -34,7 +34,7 @@ pub(crate) struct CompactionJob {
 /// arguments of `delete` are the batch, the number of rows, and whether this is the final batch.
 ///
 /// # Errors
-/// Returns `Interrupted` if the compaction is cancelled, or the first error from `delete`.
+/// Returns `Interrupted` if the compaction is canceled, or the first error from `delete`.
 pub(crate) fn compact(
     keyspace: &Keyspace,
     revision: i64,

@@ -67,10 +67,11 @@ impl Event {
         may_block: bool,
     ) -> Result<bool, ApplyError> {
         if let Some(previous) = view.put_before(self.revision(), &self.row) {
-            self.previous = match may_block {
+            self.previous = if may_block {
                 // Bypass the cache, because history is rarely read twice.
-                true => Some(view.row(previous, false)?),
-                false => view.row_in_memory(previous),
+                Some(view.row(previous, false)?)
+            } else {
+                view.row_in_memory(previous)
             };
             if self.previous.is_none() {
                 return Ok(false);

@@ -17,7 +17,7 @@ const SHRINK_DIVISOR: usize = 4;
 /// When a key's list of changes is full, its capacity grows by its length divided by this number. Doubling would leave
 /// a quarter of the memory unused on average.
 const GROWTH_DIVISOR: usize = 4;
-const GROWTH_MIN: usize = 3;
+const MIN_GROWTH: usize = 3;
 
 /// The row metadata that the index keeps for each put, so that a response's length can be computed without reading any
 /// rows.
@@ -405,7 +405,7 @@ impl History {
             }
             Marks::Many(marks) => {
                 if marks.len() == marks.capacity() {
-                    marks.reserve_exact(GROWTH_MIN.max(marks.len() / GROWTH_DIVISOR));
+                    marks.reserve_exact(MIN_GROWTH.max(marks.len() / GROWTH_DIVISOR));
                 }
                 marks.push_back(mark);
             }

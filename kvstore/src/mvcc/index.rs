@@ -169,9 +169,10 @@ impl Index {
         let mut visited = 0;
         let result = self.walk(interval, i64::MAX, |_, _| {
             visited += 1;
-            match visited > max_keys {
-                true => ControlFlow::Break(()),
-                false => ControlFlow::Continue(()),
+            if visited > max_keys {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
             }
         });
         result.is_ok() && visited <= max_keys
@@ -193,9 +194,10 @@ impl Index {
             } else {
                 exists && !is_deleted()
             };
-            match found {
-                true => ControlFlow::Break(()),
-                false => ControlFlow::Continue(()),
+            if found {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
             }
         })?;
         Ok(found)

@@ -15,8 +15,8 @@ use std::{
 /// A full list grows by its length divided by this number, subject to the minimums below. Doubling would leave a
 /// quarter of the memory unused on average.
 const GROWTH_DIVISOR: usize = 8;
-const GROWTH_KEYS_MIN: usize = 4;
-const GROWTH_BYTES_MIN: usize = 64;
+const MIN_GROWTH_KEYS: usize = 4;
+const MIN_GROWTH_BYTES: usize = 64;
 /// Lists up to this length are searched by counting the entries of `heads` that are smaller than the target. That is
 /// faster than a binary search, because there are no branches to mispredict.
 const MAX_LINEAR_SEARCH_LEN: usize = 256;
@@ -168,7 +168,7 @@ impl PackedKeys {
         let rest = &key[shared..];
         let offset = self.start(index);
         let len = self.bytes.len();
-        reserve(&mut self.bytes, rest.len(), GROWTH_BYTES_MIN);
+        reserve(&mut self.bytes, rest.len(), MIN_GROWTH_BYTES);
         self.bytes.resize(len + rest.len(), 0);
         self.bytes.copy_within(offset..len, offset + rest.len());
         self.bytes[offset..offset + rest.len()].copy_from_slice(rest);
@@ -230,7 +230,7 @@ impl PackedKeys {
 
 /// Inserts an element, growing a full list by less than [`Vec::insert`] would.
 pub(crate) fn insert<T>(list: &mut Vec<T>, index: usize, element: T) {
-    reserve(list, 1, GROWTH_KEYS_MIN);
+    reserve(list, 1, MIN_GROWTH_KEYS);
     list.insert(index, element);
 }
 

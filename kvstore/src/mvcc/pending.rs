@@ -35,7 +35,7 @@ use crate::{
 /// Maximum number of rows per chunk. Flushed rows are freed one chunk at a time.
 const CHUNK_ROWS: usize = 512;
 /// A chunk that holds this many bytes is full.
-const CHUNK_BYTES_MAX: usize = 1 << 20;
+const MAX_CHUNK_BYTES: usize = 1 << 20;
 
 /// A row that may not be in the backend yet.
 #[derive(Clone, Debug)]
@@ -359,7 +359,7 @@ impl Appender {
         let vacant = chunk.rows[self.len].set(row).is_ok();
         debug_assert!(vacant, "one writer fills each slot once");
         self.len += 1;
-        if self.len == CHUNK_ROWS || self.bytes >= CHUNK_BYTES_MAX {
+        if self.len == CHUNK_ROWS || self.bytes >= MAX_CHUNK_BYTES {
             chunk.sealed.store(true, Release);
         }
         self.chunk = Some(chunk);
@@ -466,7 +466,7 @@ mod tests {
         let read_states = ReadStatePublisher::new(view(), 1);
         let mut appender = Appender::default();
         for main in 2..6 {
-            appender.push(&read_states, row(main, CHUNK_BYTES_MAX));
+            appender.push(&read_states, row(main, MAX_CHUNK_BYTES));
         }
         assert_eq!(read_states.load().chunks.len(), 4);
         read_states.publish_flushed(view(), 5);

@@ -135,9 +135,10 @@ impl Order {
 
     /// Converts the result of an ascending comparison to this order.
     pub(super) fn apply(self, ascending: Ordering) -> Ordering {
-        match self.descending {
-            true => ascending.reverse(),
-            false => ascending,
+        if self.descending {
+            ascending.reverse()
+        } else {
+            ascending
         }
     }
 }

@@ -3,7 +3,7 @@
 use parking_lot::Mutex;
 
 /// Number of compaction hashes that are kept.
-const STORED_HASHES_MAX: usize = 10;
+const MAX_STORED_HASHES: usize = 10;
 
 /// A HashKV result: the hash and the range of revisions that it covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ impl StoredHashes {
         let mut hashes = self.hashes.lock();
         let index = hashes.partition_point(|stored| stored.revision <= hash.revision);
         hashes.insert(index, hash);
-        if hashes.len() > STORED_HASHES_MAX {
+        if hashes.len() > MAX_STORED_HASHES {
             hashes.remove(0);
         }
     }

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// A run is full once its rows have this many bytes. A commit expands one run at a time.
-const ROW_BYTES_MAX: usize = 512 << 10;
+const MAX_ROW_BYTES: usize = 512 << 10;
 
 /// A run of tombstones with consecutive sub revisions.
 pub(crate) struct Tombstones {
@@ -74,7 +74,7 @@ impl Tombstones {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.row_bytes >= ROW_BYTES_MAX
+        self.row_bytes >= MAX_ROW_BYTES
     }
 
     /// Builds the rows in revision order.

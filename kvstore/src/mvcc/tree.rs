@@ -10,7 +10,7 @@ use std::ops::{Bound, ControlFlow};
 
 use self::branch::Branch;
 use super::{
-    block::{BLOCK_KEYS_MAX, Block},
+    block::{Block, MAX_BLOCK_KEYS},
     history::{Generation, History, RowShape},
     live_count::LiveCount,
     revision::{Revision, RowKey},
@@ -22,7 +22,7 @@ use super::{
 pub(crate) const SCAN_KEYS: usize = 256;
 
 /// Maximum number of blocks in an inner node.
-const INNER_NODE_BLOCKS_MAX: usize = 128;
+const MAX_INNER_NODE_BLOCKS: usize = 128;
 
 type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
@@ -219,7 +219,7 @@ impl Tree {
         let mut step = CountStep::default();
         let mut next = Some(first);
         while let Some(block_pos) = next.filter(|block_pos| *block_pos <= last) {
-            if step.work + BLOCK_KEYS_MAX > SCAN_KEYS {
+            if step.work + MAX_BLOCK_KEYS > SCAN_KEYS {
                 step.resume_key = Some(self.first_key(block_pos));
                 break;
             }
@@ -399,7 +399,7 @@ impl Tree {
         for (separator, block) in new_blocks {
             blocks.insert(&separator, block);
         }
-        if blocks.len() > INNER_NODE_BLOCKS_MAX {
+        if blocks.len() > MAX_INNER_NODE_BLOCKS {
             let (separator, right) = blocks.split();
             let left = InnerNode::new(std::mem::take(blocks));
             *self.inner_nodes.child_mut(block_pos.0) = left;

@@ -33,9 +33,10 @@ pub(crate) fn put(
     reads: &mut Reads,
 ) -> Result<PutResponse, ApplyError> {
     check_lease(request, |lease| txn.leases.read().exists(lease))?;
-    let existing = match ignores_value_or_lease(request) {
-        true => txn.view().get(&request.key, txn.revision())?,
-        false => None,
+    let existing = if ignores_value_or_lease(request) {
+        txn.view().get(&request.key, txn.revision())?
+    } else {
+        None
     };
     let mut value = &request.value;
     let mut lease = request.lease;
@@ -48,9 +49,10 @@ pub(crate) fn put(
             lease = existing.lease;
         }
     }
-    let prev_kv = match request.prev_kv {
-        true => read_prev_kvs(txn, &request.key, &Bytes::new(), reads)?.pop(),
-        false => None,
+    let prev_kv = if request.prev_kv {
+        read_prev_kvs(txn, &request.key, &Bytes::new(), reads)?.pop()
+    } else {
+        None
     };
     txn.put(&request.key, value, lease);
     Ok(PutResponse {

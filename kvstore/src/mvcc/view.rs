@@ -258,9 +258,10 @@ impl<'k> ReadView<'k> {
             .scan_heads(interval, Revision::after(at_rev), |_, head| {
                 keys += 1;
                 total_bytes += head.shape.bytes as usize;
-                match keys < limit && total_bytes < bytes {
-                    true => ControlFlow::Continue(()),
-                    false => ControlFlow::Break(()),
+                if keys < limit && total_bytes < bytes {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
                 }
             })?;
         Ok(if total_bytes < bytes { limit } else { keys })
@@ -432,9 +433,10 @@ impl ScanCounter<'_> {
         if self.count.is_multiple_of(KEYS_PER_CANCEL_CHECK) {
             self.outcome = self.cancellation.advance(KEYS_PER_CANCEL_CHECK * KEY_BYTES);
         }
-        match self.outcome.is_ok() && self.count < self.limit {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
+        if self.outcome.is_ok() && self.count < self.limit {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
         }
     }
 }
@@ -448,14 +450,14 @@ struct KeyBuffer {
 
 impl KeyBuffer {
     /// Each new allocation is as large as all keys copied so far, within these bounds.
-    const BYTES_MIN: usize = 256;
-    const BYTES_MAX: usize = 64 << 10;
+    const MIN_BYTES: usize = 256;
+    const MAX_BYTES: usize = 64 << 10;
 
     fn add(&mut self, key: KeyRef<'_>) -> Bytes {
         let parts = key.parts();
         let len = parts[0].len() + parts[1].len();
         if self.buffer.capacity() < len {
-            let capacity = self.bytes.clamp(Self::BYTES_MIN, Self::BYTES_MAX);
+            let capacity = self.bytes.clamp(Self::MIN_BYTES, Self::MAX_BYTES);
             self.buffer = BytesMut::with_capacity(capacity.max(len));
         }
         self.bytes += len;

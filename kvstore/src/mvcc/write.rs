@@ -27,7 +27,7 @@ use crate::{
 
 /// After this many consecutive deletions in a transaction, the following ones are packed into [`Tombstones`]. Packing
 /// does not pay off for fewer, because each run takes a separate pass over the backend's tree.
-const UNPACKED_DELETES_MAX: u32 = 1024;
+const MAX_UNPACKED_DELETES: u32 = 1024;
 
 /// The apply thread's private write state, which runs ahead of what readers see.
 #[derive(Default)]
@@ -124,7 +124,7 @@ impl WriteTxn<'_> {
                 self.changes.deletes += 1;
                 self.attach(key, 0, true);
                 self.writer.consecutive_deletes += 1;
-                if self.writer.consecutive_deletes > UNPACKED_DELETES_MAX {
+                if self.writer.consecutive_deletes > MAX_UNPACKED_DELETES {
                     // A packed tombstone does not record the put, so the flush thread cannot evict it.
                     keyspace.cache.remove(put);
                     self.pack(revision, key);
@@ -177,7 +177,7 @@ impl WriteTxn<'_> {
 
     /// Ends a series of consecutive deletions, so that its rows precede those of the next change.
     fn finish_deletes(&mut self) {
-        if std::mem::take(&mut self.writer.consecutive_deletes) > UNPACKED_DELETES_MAX {
+        if std::mem::take(&mut self.writer.consecutive_deletes) > MAX_UNPACKED_DELETES {
             self.finish_run();
         }
     }

@@ -51,9 +51,10 @@ impl Epoch {
         let by_clock = seconds.saturating_mul(REVISIONS_PER_SECOND);
         // A restore resets the epoch, so its revision may include an earlier reading of the clock, and be ahead of it by
         // the gap of that recovery. Adding that lead keeps the result rising with the clock.
-        let base = match self == Epoch::default() {
-            true => rounded.max(by_clock.saturating_add(rounded.min(2 * REVISION_GAP))),
-            false => rounded.saturating_add(by_clock),
+        let base = if self == Epoch::default() {
+            rounded.max(by_clock.saturating_add(rounded.min(2 * REVISION_GAP)))
+        } else {
+            rounded.saturating_add(by_clock)
         };
         base.saturating_add(2 * REVISION_GAP)
     }

@@ -86,9 +86,10 @@ impl SnapshotReader {
                 && !row.key.is_empty()
                 && is_wanted(row.key)
             {
-                match row_key.tombstone {
-                    true => live_keys.remove(row.key),
-                    false => live_keys.insert(row.key.into(), (row.create, row_key.revision)),
+                if row_key.tombstone {
+                    live_keys.remove(row.key)
+                } else {
+                    live_keys.insert(row.key.into(), (row.create, row_key.revision))
                 };
             }
             Ok::<_, BackendError>(())

@@ -206,9 +206,10 @@ impl<'h> History<'h> {
         revision: i64,
     ) -> Result<Option<RevisionSpan>, ApplyError> {
         // At the newest revision, an entry's rows may only be missing if the entry is known to have been rejected.
-        let min_verdict = match revision == self.last_revision {
-            true => Verdict::Rejected,
-            false => Verdict::Unknown,
+        let min_verdict = if revision == self.last_revision {
+            Verdict::Rejected
+        } else {
+            Verdict::Unknown
         };
         let is_noop = self.is_noop(entry, revision, min_verdict)?;
         let has_written = revision > self.floor && self.has_written(entry, revision)?;

@@ -79,9 +79,10 @@ mod tests {
         }
 
         fn reserve(&self, len: u64) -> io::Result<()> {
-            match self.1.load(Relaxed) {
-                true => Err(ErrorKind::StorageFull.into()),
-                false => self.0.reserve(len),
+            if self.1.load(Relaxed) {
+                Err(ErrorKind::StorageFull.into())
+            } else {
+                self.0.reserve(len)
             }
         }
 

@@ -127,18 +127,19 @@ impl LoggedState {
         self.conf_state = self.conf_state.after(change);
         if let MembershipEvent::Promoted { id } = event {
             // These messages match etcd 3.6, because operators search for them after upgrading from 3.5.
-            match stored_membership
+            if stored_membership
                 .member(id)
                 .is_some_and(|member| member.is_learner)
             {
-                true => tracing::info!(
+                tracing::info!(
                     promoted_member_id = %id,
                     "Forcibly apply member promotion request in v3store"
-                ),
-                false => tracing::info!(
+                )
+            } else {
+                tracing::info!(
                     promoted_member_id = %id,
                     "ignore already promoted member in v3store"
-                ),
+                )
             }
         }
     }

@@ -16,7 +16,7 @@ use super::Store;
 /// Late entries may add `1 / AHEAD_DIVISOR` of the database while a compaction runs. A member that was away only
 /// briefly therefore does not wait for a long compaction.
 const AHEAD_DIVISOR: u64 = 16;
-const AHEAD_BYTES_MIN: u64 = 4 << 20;
+const MIN_AHEAD_BYTES: u64 = 4 << 20;
 /// The database is near its quota if less than `1 / RESERVE_DIVISOR` of it would remain.
 const RESERVE_DIVISOR: u64 = 4;
 
@@ -38,7 +38,7 @@ impl Store {
         let backlog = &self.threads.backlog;
         let is_blocked = backlog.blockers.compaction.lock().is_some() || backlog.check().is_err();
         let ahead_bytes = self.ahead_of_compaction_bytes + bytes as u64;
-        let fits = ahead_bytes <= (reader.size_in_use() / AHEAD_DIVISOR).max(AHEAD_BYTES_MIN);
+        let fits = ahead_bytes <= (reader.size_in_use() / AHEAD_DIVISOR).max(MIN_AHEAD_BYTES);
         if fits || is_blocked {
             self.ahead_of_compaction_bytes = ahead_bytes;
         }

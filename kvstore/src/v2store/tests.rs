@@ -217,16 +217,16 @@ fn member_counts_are_bounded() {
             named_nodes(count, raft)
         ))
     };
-    assert_eq!(members(MEMBERS_MAX).unwrap().members().len(), MEMBERS_MAX);
-    assert!(members(MEMBERS_MAX + 1).is_err());
+    assert_eq!(members(MAX_MEMBERS).unwrap().members().len(), MAX_MEMBERS);
+    assert!(members(MAX_MEMBERS + 1).is_err());
     let removed = |count| {
         parse_cluster(&format!(
             r#"{{"removed_members":{{"Children":{{{}}}}}}}"#,
             named_nodes(count, "{}")
         ))
     };
-    assert_eq!(removed(REMOVED_MAX).unwrap().removed().len(), REMOVED_MAX);
-    assert!(removed(REMOVED_MAX + 1).is_err());
+    assert_eq!(removed(MAX_REMOVED).unwrap().removed().len(), MAX_REMOVED);
+    assert!(removed(MAX_REMOVED + 1).is_err());
 }
 
 fn any_membership() -> impl Strategy<Value = Membership> {

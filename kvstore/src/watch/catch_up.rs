@@ -158,11 +158,12 @@ impl Registry {
             }
             let watcher = &mut self.watchers[member.key as usize];
             watcher.reads_alone = true;
-            match is_only_watcher {
-                true => self.streams[watcher.stream as usize]
+            if is_only_watcher {
+                self.streams[watcher.stream as usize]
                     .queue
-                    .mark_broken(wakers),
-                false => self.ready.push_back(*member),
+                    .mark_broken(wakers)
+            } else {
+                self.ready.push_back(*member)
             }
         }
     }

@@ -91,21 +91,21 @@ impl Messages<'_> {
 #[derive(Debug)]
 struct HeaderField {
     header: ResponseHeader,
-    encoded: [u8; HEADER_BYTES_MAX],
+    encoded: [u8; MAX_HEADER_BYTES],
     length: u8,
 }
 
 /// Maximum size of the encoded header field: its tag and length, plus four tagged varints of up to ten bytes each.
-const HEADER_BYTES_MAX: usize = 2 + 4 * 11;
+const MAX_HEADER_BYTES: usize = 2 + 4 * 11;
 
 impl HeaderField {
     fn new(header: ResponseHeader) -> HeaderField {
-        let mut encoded = [0; HEADER_BYTES_MAX];
+        let mut encoded = [0; MAX_HEADER_BYTES];
         let mut rest = &mut encoded[..];
         rest.put_u8(HEADER);
         encode_varint(header.encoded_len() as u64, &mut rest);
         header.encode_raw(&mut rest);
-        let length = HEADER_BYTES_MAX - rest.len();
+        let length = MAX_HEADER_BYTES - rest.len();
         HeaderField {
             header,
             encoded,

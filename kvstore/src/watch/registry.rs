@@ -27,7 +27,7 @@ use crate::mvcc::{
 
 /// Maximum number of IDs that a stream remembers for watchers that the server canceled. The client may still
 /// send cancel requests for them.
-const CANCELED_IDS_MAX: usize = 1024;
+const MAX_CANCELED_IDS: usize = 1024;
 
 /// Whether a watcher is up to date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -376,7 +376,7 @@ impl Stream {
         content: Content,
         wakers: &mut Vec<Waker>,
     ) {
-        if self.canceled_ids.len() == CANCELED_IDS_MAX {
+        if self.canceled_ids.len() == MAX_CANCELED_IDS {
             self.canceled_ids.pop_front();
         }
         self.canceled_ids.push_back(id);

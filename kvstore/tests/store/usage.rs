@@ -4,7 +4,7 @@ use std::{cmp::Reverse, collections::BTreeMap, fs, sync::Mutex};
 
 use kvstore::{
     ApplyError, Cancellation,
-    grouping::{GROUP_BYTES_MAX, first_level, group, group_below},
+    grouping::{MAX_GROUP_BYTES, first_level, group, group_below},
     pb::{
         mvccpb::KeyValue,
         nodebinpb::{NamedSizes, Sizes},
@@ -181,8 +181,8 @@ proptest! {
     #[test]
     fn a_usage_prefix_has_bounded_length_and_ends_at_a_slash_if_the_key_has_one(key in vec(any::<u8>(), 1..300)) {
         let name = group(&key);
-        prop_assert!((1..=GROUP_BYTES_MAX).contains(&name.len()));
-        prop_assert_eq!(name[1..].ends_with(b"/"), key[1..key.len().min(GROUP_BYTES_MAX)].contains(&b'/'));
+        prop_assert!((1..=MAX_GROUP_BYTES).contains(&name.len()));
+        prop_assert_eq!(name[1..].ends_with(b"/"), key[1..key.len().min(MAX_GROUP_BYTES)].contains(&b'/'));
         // A request that lists the group's keys is attributed to the same group.
         prop_assert_eq!(group(name), name);
     }
@@ -232,9 +232,9 @@ fn usage_of_long_histories_and_keys_is_measured_without_blocking_writes() {
     );
     assert!(reader.revision() >= revision + 3);
 
-    let cancelled_reader = reader.with_cancellation(Cancellation::new(|_| false));
+    let canceled_reader = reader.with_cancellation(Cancellation::new(|_| false));
     assert_eq!(
-        usage::report_store(&cancelled_reader, b"", 10),
+        usage::report_store(&canceled_reader, b"", 10),
         Err(ApplyError::Interrupted)
     );
 }

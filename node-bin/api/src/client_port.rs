@@ -76,7 +76,7 @@ const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long open RPCs have to finish during shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of an HTTP/2 request's headers, in bytes. It has to leave room for auth tokens in the metadata.
-const HEADERS_BYTES_MAX: u32 = 64 * 1024;
+const MAX_HEADERS_BYTES: u32 = 64 * 1024;
 /// Flood protection: a connection is closed if either of two counts exceeds this limit. The first counts streams that
 /// the client resets before the server has started them. The second counts streams that the server resets because the
 /// client violated the protocol.
@@ -89,7 +89,7 @@ const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
 /// Limit on the unsent bytes in a socket (`TCP_NOTSENT_LOWAT`). If the whole send buffer could fill up, a slow client
 /// would appear to be stalled.
 #[cfg(target_os = "linux")]
-const UNSENT_BYTES_MAX: u32 = 128 << 10;
+const MAX_UNSENT_BYTES: u32 = 128 << 10;
 /// Initial and maximum backoff after an accept error.
 const ACCEPT_BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_secs(1));
 
@@ -142,7 +142,7 @@ pub struct Endpoint<B> {
     pub security: Security,
 }
 
-/// Serves a listener until `stop` is cancelled. It then stops accepting connections, asks clients to disconnect, and
+/// Serves a listener until `stop` is canceled. It then stops accepting connections, asks clients to disconnect, and
 /// returns once all RPCs have finished or the shutdown timeout has elapsed.
 ///
 /// Requests are charged to `in_flight`.
@@ -223,7 +223,7 @@ impl<B: ServerBackend> ClientPort<B> {
                 // Fails only if the client has already closed the connection, which the first read will detect.
                 let _ = tune(&stream);
                 #[cfg(target_os = "linux")]
-                let _ = SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+                let _ = SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
                 (Box::new(stream), remote)
             }
             PeerListener::Given(accepted_rx) => {
@@ -311,8 +311,8 @@ impl<B: ServerBackend> ClientPort<B> {
             builder.max_concurrent_streams(streams);
         }
         builder
-            .max_frame_size(framing::FRAME_BYTES_MAX as u32)
-            .max_header_list_size(HEADERS_BYTES_MAX)
+            .max_frame_size(framing::MAX_FRAME_BYTES as u32)
+            .max_header_list_size(MAX_HEADERS_BYTES)
             .max_pending_accept_reset_streams(MAX_RESET_STREAMS)
             .max_local_error_reset_streams(Some(MAX_RESET_STREAMS));
         let wide_window_permits = Arc::clone(&self.wide_window_permits);

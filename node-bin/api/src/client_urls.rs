@@ -21,10 +21,7 @@ use node_http::{
     endpoints::{Access, Endpoints, GatedMember},
     gateway,
 };
-use node_member_core::{
-    backend::SecureClient, bootstrap::boot::BootError, readiness::ReadinessGate,
-    server::RunningMember,
-};
+use node_member_core::{backend::SecureClient, bootstrap::boot::BootError, server::RunningMember};
 use node_telemetry::metrics::Metrics;
 use node_upkeep::{bootstrap_guard, restore_check, tasks};
 use raft_node::Fault;
@@ -57,7 +54,7 @@ pub struct ClientUrls {
     pub tls: Option<Tls>,
     /// Tracks the listener and request tasks.
     pub tasks: TaskTracker,
-    /// When cancelled, stops the listener and request tasks.
+    /// When canceled, stops the listener and request tasks.
     pub stop: CancellationToken,
     /// Whether this member bootstrapped its cluster and has been its only member ever since. If its store has never
     /// been written, it listens for members of an older cluster before it serves clients.

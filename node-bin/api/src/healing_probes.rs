@@ -23,7 +23,7 @@ use transport_http::{ConnectionLimit, HandshakeFailures, tls::Tls};
 use crate::client_port::{self, Endpoint, Security, ServerOptions};
 
 /// Maximum number of open probe connections.
-const CONNECTIONS_MAX: usize = 64;
+const MAX_CONNECTIONS: usize = 64;
 
 /// Serves probes and metrics until `stop` is canceled. `status` says what the process is waiting for.
 pub fn serve_status(
@@ -33,7 +33,7 @@ pub fn serve_status(
     metrics: Metrics,
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
-    let limit = ConnectionLimit::for_probes("metrics", CONNECTIONS_MAX);
+    let limit = ConnectionLimit::for_probes("metrics", MAX_CONNECTIONS);
     let failures = Arc::new(HandshakeFailures::of_clients(metrics.recorder()));
     let options = ServerOptions::new(config, limit, failures);
     let router = Router::new().fallback(move |request: Request| {

@@ -17,7 +17,7 @@ pub mod local_client;
 pub mod grpc {
     pub use node_grpc::{
         auth, check, client_context, cluster, error, frames, health, kv, lease, long_work,
-        maintenance, methods, metrics, record, request, response, rpc, services, stream, watch,
+        maintenance, methods, metrics, record, response, rpc, services, stream, watch,
     };
 }
 

@@ -252,7 +252,7 @@ impl LocalClient {
         path: &'static str,
         mut requests: RequestMessages,
     ) -> Result<Reply, ServerError> {
-        // Shutdown cancels `stop` before it waits for the tasks. If `stop` is not cancelled yet, shutdown is therefore
+        // Shutdown cancels `stop` before it waits for the tasks. If `stop` is not canceled yet, shutdown is therefore
         // certain to wait for this task.
         if self.stop.is_cancelled() {
             return Err(ServerError::Stopped);

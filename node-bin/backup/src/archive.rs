@@ -37,16 +37,16 @@ pub use self::{
     verify::{Verdict, VerifiedHistory},
 };
 use crate::{
-    bucket::{self, Bucket, Environment, OBJECTS_MAX},
+    bucket::{self, Bucket, Environment, MAX_OBJECTS},
     envelope::Identities,
     error::BackupError,
     info::Info,
     name::{HistoryId, Name},
 };
 
-const INFO_BYTES_MAX: usize = 1 << 20;
+const MAX_INFO_BYTES: usize = 1 << 20;
 /// Maximum number of times that a command restarts because listed objects have disappeared.
-const RESTARTS_MAX: usize = 30;
+const MAX_RESTARTS: usize = 30;
 
 /// A progress report from a long-running operation.
 pub enum Progress<'a> {
@@ -126,11 +126,11 @@ impl Archive {
                 let history = histories.entry(id).or_insert_with(|| History::new(id));
                 history.add(name, bytes);
                 objects += 1;
-                objects <= OBJECTS_MAX
+                objects <= MAX_OBJECTS
             })?;
-            Ok((objects <= OBJECTS_MAX).then_some(histories))
+            Ok((objects <= MAX_OBJECTS).then_some(histories))
         });
-        let histories = (self.wait(listing)?).ok_or(BackupError::TooManyObjects(OBJECTS_MAX))?;
+        let histories = (self.wait(listing)?).ok_or(BackupError::TooManyObjects(MAX_OBJECTS))?;
         Ok(histories.into_values().map(History::sorted).collect())
     }
 
@@ -146,7 +146,7 @@ impl Archive {
             )
         })?;
         let mut downloads = self.downloads([(name, bytes)]);
-        Info::parse(name, &downloads.read_content(name, bytes, INFO_BYTES_MAX)?)
+        Info::parse(name, &downloads.read_content(name, bytes, MAX_INFO_BYTES)?)
     }
 
     /// Runs `work`, and retries if a listed object has disappeared. `work` receives `true` on a retry, which tells it
@@ -156,7 +156,7 @@ impl Archive {
         mut work: impl FnMut(bool) -> Result<T, BackupError>,
     ) -> Result<T, BackupError> {
         let mut outcome = work(false);
-        for _ in 0..RESTARTS_MAX {
+        for _ in 0..MAX_RESTARTS {
             match &outcome {
                 Err(error) if error.is_not_found() => {
                     self.warn("an object has disappeared, possibly because `prune` is running; listing the backup again")
@@ -175,9 +175,12 @@ impl Archive {
         history: &History,
         work: impl Fn(&History) -> Result<T, BackupError>,
     ) -> Result<T, BackupError> {
-        self.retry_if_pruned(|is_stale| match is_stale {
-            true => work(&self.history(history.id)?),
-            false => work(history),
+        self.retry_if_pruned(|is_stale| {
+            if is_stale {
+                work(&self.history(history.id)?)
+            } else {
+                work(history)
+            }
         })
     }
 

@@ -30,7 +30,7 @@ use crate::{
 
 /// Maximum number of objects in a listing. A listing of this size uses 400 MB of memory, and one member takes more than
 /// a year to create that many objects.
-pub(crate) const OBJECTS_MAX: usize = 10_000_000;
+pub(crate) const MAX_OBJECTS: usize = 10_000_000;
 
 /// Looks up an environment variable.
 pub(crate) type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
@@ -67,7 +67,7 @@ pub(crate) trait Bucket: Sink {
 }
 
 /// Creates a bucket client without opening any connection or file, since those may be temporarily unavailable. S3
-/// requests fail once `abort` is cancelled.
+/// requests fail once `abort` is canceled.
 pub(crate) fn open(
     url: &str,
     environment: Environment<'_>,

@@ -19,7 +19,7 @@ use crate::{error::BackupError, name::Name};
 
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 /// Maximum size of a key file.
-const KEY_FILE_BYTES_MAX: u64 = 1 << 20;
+const MAX_KEY_FILE_BYTES: u64 = 1 << 20;
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// The public keys that objects are encrypted to. If there are none, objects are not encrypted.
@@ -142,7 +142,7 @@ pub(crate) fn read_keys<T>(
     parse: impl FnOnce(&str) -> Result<T, String>,
 ) -> Result<T, BackupError> {
     let read = || {
-        let text = io::read_to_string(File::open(path)?.take(KEY_FILE_BYTES_MAX))?;
+        let text = io::read_to_string(File::open(path)?.take(MAX_KEY_FILE_BYTES))?;
         parse(&text).map_err(io::Error::other)
     };
     // Users sometimes pass the key itself instead of a path, and it must not appear in the error.
@@ -181,7 +181,7 @@ pub fn unseal(
         ),
     };
     // The limit prevents an unterminated header from exhausting memory.
-    let mut limited = object.take(KEY_FILE_BYTES_MAX);
+    let mut limited = object.take(MAX_KEY_FILE_BYTES);
     let mut header = Vec::new();
     limited.read_to_end(&mut header).map_err(corrupt)?;
     Decryptor::new_buffered(&header[..]).map_err(decrypt_error)?;

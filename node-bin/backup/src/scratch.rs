@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 /// The SHA-256 at the end of a snapshot file.
 pub(crate) type Checksum = [u8; SHA256_OUTPUT_LEN];
 
-/// A temporary file. Reads and writes fail once `abort` is cancelled, which interrupts long operations on it.
+/// A temporary file. Reads and writes fail once `abort` is canceled, which interrupts long operations on it.
 #[derive(Clone)]
 pub(crate) struct ScratchFile {
     file: Arc<File>,
@@ -29,9 +29,10 @@ impl ScratchFile {
     }
 
     fn file(&self) -> io::Result<&File> {
-        match self.abort.is_cancelled() {
-            true => Err(io::Error::other("the member is shutting down")),
-            false => Ok(&self.file),
+        if self.abort.is_cancelled() {
+            Err(io::Error::other("the member is shutting down"))
+        } else {
+            Ok(&self.file)
         }
     }
 

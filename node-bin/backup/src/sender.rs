@@ -73,7 +73,7 @@ const CONFIRM_INTERVAL: Duration = Duration::from_secs(60);
 /// Retry interval during shutdown.
 const SHUTDOWN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// A segment upload that takes this long is counted as a failure. It keeps running, because file system calls cannot be
-/// cancelled.
+/// canceled.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeouts at shutdown: first for the final uploads, and then for the threads to exit.
@@ -139,9 +139,10 @@ impl Destination {
         let is_new = self.create_info(history, info);
         self.failed_confirmations
             .fetch_add(is_new.is_err().into(), Relaxed);
-        match is_new? && !self.overwrites.load(Relaxed) {
-            true => Err(io::Error::other(HistoryLost)),
-            false => Ok(()),
+        if is_new? && !self.overwrites.load(Relaxed) {
+            Err(io::Error::other(HistoryLost))
+        } else {
+            Ok(())
         }
     }
 }
@@ -224,7 +225,7 @@ impl Sender {
         self.queue.clone()
     }
 
-    /// Uploads until `stop` is cancelled, and then drains the queue. `read_index` must return an index that covers all
+    /// Uploads until `stop` is canceled, and then drains the queue. `read_index` must return an index that covers all
     /// acknowledged writes, once that index has been applied locally.
     pub async fn run<F, E>(mut self, read_index: impl Fn() -> F, stop: CancellationToken)
     where

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::{
     histogram::{Histogram, Tail},
     reading::{Alarm, Kind, Link, Reading, Validity},
-    text::{NAME_CHARS_MAX, printable},
+    text::{MAX_NAME_CHARS, printable},
 };
 
 /// Seconds without any received bytes after which a member's links count as dead. Link heartbeats are sent every 1.7 s.
@@ -87,7 +87,7 @@ impl Cluster {
     pub fn new(mut members: Vec<Member>) -> Cluster {
         let names = members
             .iter()
-            .map(|member| printable(&member.name, NAME_CHARS_MAX));
+            .map(|member| printable(&member.name, MAX_NAME_CHARS));
         let names: Vec<String> = names.collect();
         for (member, name) in members.iter_mut().zip(&names) {
             member.name = match names.iter().filter(|other| *other == name).count() {

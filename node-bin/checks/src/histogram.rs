@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of buckets in a histogram. Additional buckets are ignored.
-const BUCKETS_MAX: usize = 32;
+const MAX_BUCKETS: usize = 32;
 /// Minimum number of observations for evaluating the 99th percentile.
 const MIN_COUNT_FOR_P99: f64 = 100.0;
 /// Minimum number of observations needed to evaluate a histogram. It is also the minimum number of slow observations
@@ -92,7 +92,7 @@ impl Histogram {
                     .position(|(other_bound, _)| *other_bound == bound)
                 {
                     Some(index) => self.buckets[index].1 += value,
-                    None if self.buckets.len() < BUCKETS_MAX => self.buckets.push((bound, value)),
+                    None if self.buckets.len() < MAX_BUCKETS => self.buckets.push((bound, value)),
                     None => {}
                 }
             }
@@ -101,7 +101,7 @@ impl Histogram {
     }
 
     pub(crate) fn truncate(&mut self) {
-        self.buckets.truncate(BUCKETS_MAX);
+        self.buckets.truncate(MAX_BUCKETS);
         self.buckets.shrink_to_fit();
     }
 }

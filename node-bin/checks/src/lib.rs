@@ -28,6 +28,6 @@ pub use self::{
     cluster::{Cluster, Hash, Member, Window},
     finding::{Evidence, Finding, Level, NotPossible, Report},
     histogram::Histogram,
-    reading::{Alarm, Kind, Link, Reading, Validity},
+    reading::{Alarm, Kind, Link, Prefix, Reading, Validity},
     restart::{Restart, Verdict, may_restart},
 };

@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 use crate::{histogram::Histogram, text::printable};
 
 /// Maximum number of entries in each list or map of a reading. Additional entries are ignored.
-pub(crate) const ENTRIES_MAX: usize = 32;
+pub(crate) const MAX_ENTRIES: usize = 32;
 /// Maximum length of a string in a reading, in characters. Longer strings are truncated.
-const STRING_CHARS_MAX: usize = 32;
+const MAX_STRING_CHARS: usize = 32;
 /// Maximum length of a prefix or flag name, in characters. Longer names are truncated.
-const NAME_CHARS_MAX: usize = 100;
+const MAX_NAME_CHARS: usize = 100;
 
 /// The server implementation that a member runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,31 +101,31 @@ pub struct Reading {
     pub links: BTreeMap<String, Link>,
 
     /// Bytes of Raft messages received, keyed by sender ID. Link heartbeats are counted under ID 0.
-    pub(crate) received_from: BTreeMap<String, f64>,
+    pub received_from: BTreeMap<String, f64>,
     pub certificates: BTreeMap<String, Validity>,
-    pub(crate) prefixes: BTreeMap<String, Prefix>,
+    pub prefixes: BTreeMap<String, Prefix>,
     /// Whether the member runs with `--self-heal`.
-    pub(crate) can_heal: bool,
-    pub(crate) heal_step: Option<String>,
-    pub(crate) is_heal_denied: bool,
-    pub(crate) heals: f64,
+    pub can_heal: bool,
+    pub heal_step: Option<String>,
+    pub is_heal_denied: bool,
+    pub heals: f64,
     /// Whether the cluster's membership differs from the member's members file. `None` without `--members-file`.
-    pub(crate) list_differs: Option<bool>,
+    pub list_differs: Option<bool>,
     /// What prevents the cluster from matching the members file: the reason, and the name of the member concerned.
-    pub(crate) list_blocker: Option<[String; 2]>,
+    pub list_blocker: Option<[String; 2]>,
     /// Whether `--auto-defrag` is enabled. `None` for etcd members.
-    pub(crate) auto_defrag: Option<bool>,
+    pub auto_defrag: Option<bool>,
     /// The Unix time up to which the continuous backup covers writes. It is set only with `--backup-url`, and is 0
     /// until the first base snapshot is stored.
-    pub(crate) backup_covered: Option<f64>,
-    pub(crate) pending_events: Option<f64>,
-    pub(crate) watch_requests: Option<f64>,
+    pub backup_covered: Option<f64>,
+    pub pending_events: Option<f64>,
+    pub watch_requests: Option<f64>,
     /// Requests that admission control has rejected. This and the next two fields are zero for etcd members.
-    pub(crate) rejected: f64,
+    pub rejected: f64,
     /// Requests that admission control is holding back now.
-    pub(crate) waiting: f64,
+    pub waiting: f64,
     /// Total seconds for which requests were held back.
-    pub(crate) waited: f64,
+    pub waited: f64,
 }
 
 /// The validity period of a certificate, in Unix time.
@@ -140,7 +140,8 @@ pub struct Validity {
 /// The usage and limit of one `--quota-prefix` prefix.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Prefix {
+#[allow(missing_docs, reason = "`scrape` names the metric of each field")]
+pub struct Prefix {
     pub bytes: f64,
     pub limit: Option<f64>,
     pub refusals: f64,
@@ -181,10 +182,10 @@ impl Reading {
 
     /// Bounds the size of a reading received from another process, and makes its strings [printable].
     pub fn bounded(mut self) -> Reading {
-        let sanitize = |text: &mut String| *text = printable(&*text, STRING_CHARS_MAX);
+        let sanitize = |text: &mut String| *text = printable(&*text, MAX_STRING_CHARS);
         let texts = [&mut self.id, &mut self.version, &mut self.fault];
         texts.into_iter().flatten().for_each(sanitize);
-        self.alarms.truncate(ENTRIES_MAX);
+        self.alarms.truncate(MAX_ENTRIES);
         for alarm in &mut self.alarms {
             sanitize(&mut alarm.member);
             sanitize(&mut alarm.kind);
@@ -201,7 +202,7 @@ impl Reading {
         bound_names(&mut self.prefixes);
         let names = self.list_blocker.iter_mut().flatten();
         for name in names.chain(&mut self.heal_step) {
-            *name = printable(&*name, NAME_CHARS_MAX);
+            *name = printable(&*name, MAX_NAME_CHARS);
         }
         bound(&mut self.links);
         for link in self.links.values_mut() {
@@ -218,13 +219,13 @@ impl Reading {
 }
 
 fn bound<T>(map: &mut BTreeMap<String, T>) {
-    let entries = std::mem::take(map).into_iter().take(ENTRIES_MAX);
-    map.extend(entries.map(|(key, value)| (printable(key, STRING_CHARS_MAX), value)));
+    let entries = std::mem::take(map).into_iter().take(MAX_ENTRIES);
+    map.extend(entries.map(|(key, value)| (printable(key, MAX_STRING_CHARS), value)));
 }
 
 /// Like [`bound`], for longer keys that have already been escaped once.
 fn bound_names<T>(map: &mut BTreeMap<String, T>) {
-    let entries = std::mem::take(map).into_iter().take(ENTRIES_MAX);
-    let sanitize = |key: String| printable(key, NAME_CHARS_MAX).replace(r"\\", r"\");
+    let entries = std::mem::take(map).into_iter().take(MAX_ENTRIES);
+    let sanitize = |key: String| printable(key, MAX_NAME_CHARS).replace(r"\\", r"\");
     map.extend(entries.map(|(key, value)| (sanitize(key), value)));
 }

@@ -89,9 +89,10 @@ pub fn may_restart(cluster: &Cluster, member: &Member) -> Restart {
             return failure;
         }
         let ready = ready.iter().map(|voter| &voter.name);
-        let transfer_note = match member.is_leader() {
-            true => " It is the leader, and transfers leadership on a graceful shutdown.",
-            false => "",
+        let transfer_note = if member.is_leader() {
+            " It is the leader, and transfers leadership on a graceful shutdown."
+        } else {
+            ""
         };
         restart(
             Verdict::Yes,

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use kvstore_pb::key_text::escaped;
 
-use crate::reading::{Alarm, ENTRIES_MAX, Kind, Link, Reading};
+use crate::reading::{Alarm, Kind, Link, MAX_ENTRIES, Reading};
 
 /// One sample line in the Prometheus text format.
 struct Sample<'a> {
@@ -96,7 +96,7 @@ impl Reading {
             map: &'a mut BTreeMap<String, T>,
             key: Option<&str>,
         ) -> Option<&'a mut T> {
-            let key = key.filter(|key| map.len() < ENTRIES_MAX || map.contains_key(*key))?;
+            let key = key.filter(|key| map.len() < MAX_ENTRIES || map.contains_key(*key))?;
             Some(map.entry(key.into()).or_default())
         }
         let value = sample.value;
@@ -194,7 +194,7 @@ impl Reading {
             "etcd_server_version" if is_set => self.version = label("server_version"),
             "raft_node_behind" => (self.kind, self.is_behind) = (Some(Kind::NodeBin), is_set),
             "raft_node_trouble" if is_set => self.fault = label("cause"),
-            "etcd_debugging_server_alarms" if is_set && self.alarms.len() < ENTRIES_MAX => {
+            "etcd_debugging_server_alarms" if is_set && self.alarms.len() < MAX_ENTRIES => {
                 let alarm = label("server_id").zip(label("alarm_type"));
                 self.alarms
                     .extend(alarm.map(|(member, kind)| Alarm { member, kind }));
@@ -228,7 +228,7 @@ impl Reading {
         let count = |counts: &mut BTreeMap<String, f64>, label| {
             if let Some(key) = sample
                 .label(label)
-                .filter(|_| value > 0.0 && counts.len() < ENTRIES_MAX)
+                .filter(|_| value > 0.0 && counts.len() < MAX_ENTRIES)
             {
                 *counts.entry(key.into()).or_default() += value;
             }
@@ -270,7 +270,7 @@ impl Reading {
 
     fn link(&mut self, sample: &Sample) -> Option<&mut Link> {
         let id = sample.label("Remote").or_else(|| sample.label("To"))?;
-        let has_capacity = self.links.len() < ENTRIES_MAX || self.links.contains_key(id);
+        let has_capacity = self.links.len() < MAX_ENTRIES || self.links.contains_key(id);
         has_capacity.then(|| self.links.entry(id.into()).or_default())
     }
 }

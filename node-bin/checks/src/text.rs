@@ -1,7 +1,7 @@
 //! Human-readable formatting of numbers and names.
 
 /// Maximum length of a member name, in characters. Longer names are truncated.
-pub const NAME_CHARS_MAX: usize = 48;
+pub const MAX_NAME_CHARS: usize = 48;
 
 /// Escapes untrusted text so that it cannot alter the surrounding output or impersonate another string. Control
 /// characters, bidirectional marks and invalid UTF-8 are escaped, and the text is truncated after `chars_max`

@@ -39,9 +39,10 @@ impl Cluster {
             || self
                 .responding_peers(leader)
                 .any(|peer| receives_from(peer) == Some(true));
-        match leader.id == member.id {
-            true => Some(true),
-            false => receives_from(member).filter(|_| is_leader_healthy),
+        if leader.id == member.id {
+            Some(true)
+        } else {
+            receives_from(member).filter(|_| is_leader_healthy)
         }
     }
 
@@ -79,14 +80,14 @@ impl Cluster {
         let links = send_rates.len() as f64;
         // node-bin sends link heartbeats only on idle streams, and each link has two streams. If a node-bin leader
         // keeps one of them busy, it sends at most half the usual number of link heartbeats.
-        let (min_expected, max_with_dead_link) = match leader.is_node_bin() {
-            false => (links, links - 1.0),
-            true if member.received_bytes_from(&leader.id)?
-                >= BUSY_BYTES_PER_SECOND * window.seconds() =>
-            {
-                (links - 1.0, links - 1.5)
-            }
-            true => (links - 1.0, links - 1.0),
+        let (min_expected, max_with_dead_link) = if !leader.is_node_bin() {
+            (links, links - 1.0)
+        } else if member.received_bytes_from(&leader.id)?
+            >= BUSY_BYTES_PER_SECOND * window.seconds()
+        {
+            (links - 1.0, links - 1.5)
+        } else {
+            (links - 1.0, links - 1.0)
         };
         let measured_links = member.received_bytes_from("0")? / (rate_per_link * window.seconds());
         // Depending on timing, the sample may contain one extra heartbeat per stream. The measured value can equal this

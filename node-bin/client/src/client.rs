@@ -36,7 +36,7 @@ pub(crate) const HAS_LEADER: (HeaderName, HeaderValue) = (
     HeaderName::from_static("hasleader"),
     HeaderValue::from_static("true"),
 );
-/// If a request is cancelled after the member has been silent for this long, the client fails over to another member.
+/// If a request is canceled after the member has been silent for this long, the client fails over to another member.
 const FAILOVER_IDLE_TIME: Duration = Duration::from_secs(1);
 /// How long [`Client::retry_transient`] keeps retrying. This is long enough for several elections.
 const LEADER_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -58,7 +58,7 @@ const AUTH_NOT_ENABLED: &str = "etcdserver: authentication is not enabled";
 /// ```
 ///
 /// # Cancellation
-/// Any of the returned futures may be dropped at any time, for example by `timeout` or `select!`. A cancelled write may
+/// Any of the returned futures may be dropped at any time, for example by `timeout` or `select!`. A canceled write may
 /// still be applied. Methods whose cancellation has other side effects document them.
 #[derive(Clone)]
 pub struct Client {
@@ -414,7 +414,7 @@ impl Client {
                 rpc.requests.finish();
             }
             match (response, rpc.responses.next_encoded().await) {
-                // The end of the stream is awaited above because etcd counts a cancelled stream as a failure.
+                // The end of the stream is awaited above because etcd counts a canceled stream as a failure.
                 (Some(response), _) if is_renewal => Ok((rpc, response)),
                 (_, Err(error)) => Err(error),
                 (Some(response), Ok(None)) => Ok((rpc, response)),

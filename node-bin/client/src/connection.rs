@@ -35,9 +35,9 @@ use transport_http_net::{Connector, PeerUrl};
 use crate::{Config, Error, Result, wrong_port};
 
 /// Maximum flow-control window per stream, in bytes.
-const STREAM_WINDOW_MAX: u32 = 2 << 20;
+const MAX_STREAM_WINDOW: u32 = 2 << 20;
 /// Maximum number of streams per connection. Their windows together fit in the largest HTTP/2 connection window.
-const STREAMS_MAX: usize = 1000;
+const MAX_STREAMS: usize = 1000;
 /// h2 closes a connection once its unread small frames use more memory than this. The limit is high because flow
 /// control already bounds those frames.
 const SMALL_FRAMES_BYTES: usize = 1 << 30;
@@ -48,7 +48,7 @@ const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Connection {
     pub(crate) url: PeerUrl,
-    /// Cancelled when the client has failed over because the member was unresponsive. The watches on this connection
+    /// Canceled when the client has failed over because the member was unresponsive. The watches on this connection
     /// then move to another member as well.
     pub(crate) abandoned: CancellationToken,
     /// Set when this member is found to have no leader while another member has one. A panic during that check leaves
@@ -122,10 +122,10 @@ impl Connection {
             format!("{error}{hint}")
         };
         let handshake = Builder::new()
-            .initial_window_size(config.response_window.clamp(1, STREAM_WINDOW_MAX))
+            .initial_window_size(config.response_window.clamp(1, MAX_STREAM_WINDOW))
             .initial_connection_window_size(i32::MAX as u32)
             .data_frame_budget(SMALL_FRAMES_BYTES)
-            // Disable this limit. h2 counts every frame that arrives for a cancelled stream, and by default closes the
+            // Disable this limit. h2 counts every frame that arrives for a canceled stream, and by default closes the
             // connection after 1024 of them.
             .max_local_error_reset_streams(None)
             .enable_push(false)
@@ -185,7 +185,7 @@ impl Connection {
             >= self
                 .requests
                 .current_max_send_streams()
-                .clamp(1, STREAMS_MAX)
+                .clamp(1, MAX_STREAMS)
     }
 
     /// Reserves a stream for one more RPC.

@@ -44,7 +44,7 @@ pub struct Contender {
 
 impl Client {
     /// Acquires a lock, waiting until it is free. If this process dies, the lock is released after `ttl` seconds. This
-    /// method is cancel-safe: if it is cancelled or fails, the contender leaves the queue in the background.
+    /// method is cancel-safe: if it is canceled or fails, the contender leaves the queue in the background.
     ///
     /// As in etcd's Go client, a lock uses all keys under `name/`, and any key there counts as a contender. For
     /// example, `lock("jobs")` waits as long as an ordinary key `jobs/1` exists or the lock `jobs/a` is held.
@@ -276,7 +276,7 @@ impl Contender {
         txn.await?.succeeded.ok_or(Error::Expired)
     }
 
-    /// Releases the lock, resigns leadership, or leaves the queue. If this fails or is cancelled after it has started,
+    /// Releases the lock, resigns leadership, or leaves the queue. If this fails or is canceled after it has started,
     /// a background task keeps retrying for up to the lease's TTL.
     ///
     /// # Errors

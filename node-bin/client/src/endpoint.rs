@@ -39,9 +39,10 @@ pub fn parse(endpoint: &str, is_secure: bool) -> Result<PeerUrl, UrlError> {
         .split_once("://")
         .unwrap_or((default_scheme, endpoint));
     let is_port = |port: &str| port.parse::<u16>().is_ok();
-    let host = match address.strip_prefix(':').is_some_and(is_port) {
-        true => "localhost",
-        false => "",
+    let host = if address.strip_prefix(':').is_some_and(is_port) {
+        "localhost"
+    } else {
+        ""
     };
     // Only a URL escapes the percent sign before a zone. Without a scheme, `%251` means interface 251.
     let is_escaped = endpoint.contains("://") && address.contains("%25");

@@ -115,7 +115,7 @@ impl KeepAliveStream {
     }
 }
 
-/// Closes the stream gracefully in a background task, because etcd counts a cancelled stream as a failure.
+/// Closes the stream gracefully in a background task, because etcd counts a canceled stream as a failure.
 impl Drop for KeepAliveStream {
     fn drop(&mut self) {
         if let (Some((mut rpc, _)), Ok(runtime)) = (self.open_stream.take(), Handle::try_current())

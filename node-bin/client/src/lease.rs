@@ -48,7 +48,7 @@ pub struct Lease {
 }
 
 impl Client {
-    /// Grants a lease with a TTL of at least `ttl` seconds and keeps it alive. If this method is cancelled, a lease
+    /// Grants a lease with a TTL of at least `ttl` seconds and keeps it alive. If this method is canceled, a lease
     /// without keys may remain until its TTL runs out.
     ///
     /// # Errors
@@ -139,7 +139,7 @@ impl Lease {
     }
 
     /// Revokes the lease and deletes its keys. It is not an error if the lease no longer exists. If this fails or is
-    /// cancelled after it has started, a background task keeps retrying for up to the lease's TTL.
+    /// canceled after it has started, a background task keeps retrying for up to the lease's TTL.
     ///
     /// # Errors
     /// Same as [`Client::call`].

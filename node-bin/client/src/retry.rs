@@ -24,7 +24,7 @@ const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(10), Duration
 
 /// A transaction larger than this is treated as a write without being inspected, because decoding it could take 150
 /// times its size in memory.
-const DECODED_BYTES_MAX: usize = 64 << 10;
+const MAX_DECODED_BYTES: usize = 64 << 10;
 
 const NOT_SUPPORTED_FOR_LEARNER: &str = "etcdserver: rpc not supported for learner";
 /// The error for a request that was in flight while users or roles were modified.
@@ -75,7 +75,7 @@ impl RetryPolicy {
             Effect::OfRange => {
                 RetryPolicy::read(!decode_or_default::<RangeRequest>(request).serializable)
             }
-            Effect::OfTxn if request.len() > DECODED_BYTES_MAX => RetryPolicy::WRITE,
+            Effect::OfTxn if request.len() > MAX_DECODED_BYTES => RetryPolicy::WRITE,
             Effect::OfTxn => RetryPolicy::for_txn(&decode_or_default(request)),
             Effect::OfMemberList => {
                 RetryPolicy::read(decode_or_default::<MemberListRequest>(request).linearizable)

@@ -139,9 +139,10 @@ impl Txn {
     }
 
     fn push_operation(mut self, operation: RequestOp) -> Txn {
-        match self.in_else_branch {
-            false => self.request.success.push(operation),
-            true => self.request.failure.push(operation),
+        if self.in_else_branch {
+            self.request.failure.push(operation)
+        } else {
+            self.request.success.push(operation)
         }
         self
     }

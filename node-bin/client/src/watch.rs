@@ -116,7 +116,7 @@ impl Watch {
         }
     }
 
-    /// Creates a watch that fails immediately when cancelled, instead of returning the `canceled` response first.
+    /// Creates a watch that fails immediately when canceled, instead of returning the `canceled` response first.
     pub(crate) fn fail_on_cancel(client: &Client, request: WatchCreateRequest) -> Watch {
         let mut client = client.clone();
         // Require a leader, or a partitioned member would keep the watch open without ever sending events.
@@ -168,12 +168,13 @@ impl Watch {
     /// error, the next call tries again without missing any events.
     ///
     /// Fails permanently if the next revision [has been compacted](Error::is_compacted), the cluster has
-    /// [diverged](Error::Diverged), or the member has cancelled the watch for another reason.
+    /// [diverged](Error::Diverged), or the member has canceled the watch for another reason.
     pub async fn next(&mut self) -> Result<WatchResponse> {
         let response = poll_fn(|cx| self.poll_response(cx)).await?;
-        match response.canceled && !std::mem::take(&mut self.returns_canceled) {
-            true => Err(cancel_error(&response)),
-            false => Ok(response),
+        if response.canceled && !std::mem::take(&mut self.returns_canceled) {
+            Err(cancel_error(&response))
+        } else {
+            Ok(response)
         }
     }
 
@@ -233,7 +234,7 @@ impl Watch {
         Poll::Ready(Ok(()))
     }
 
-    /// Polls for the next response. Once the watch is cancelled, this keeps returning the `canceled` response.
+    /// Polls for the next response. Once the watch is canceled, this keeps returning the `canceled` response.
     fn poll_response(&mut self, cx: &mut Context<'_>) -> Poll<Result<WatchResponse>> {
         loop {
             ready!(self.poll_created(cx))?;

@@ -26,7 +26,7 @@ use super::{
 };
 
 /// Maximum size of a configuration file, in bytes.
-const BYTES_MAX: u64 = 1 << 20;
+const MAX_BYTES: u64 = 1 << 20;
 
 /// Prefix of the v3 discovery flags. In a file, these settings have their own section, with further sections inside it.
 const DISCOVERY_PREFIX: &str = "discovery-";
@@ -90,12 +90,12 @@ pub(crate) fn read(path: &Path) -> Result<ConfigFile, LoadError> {
     let mut bytes = Vec::new();
     fs::File::open(path)
         .map_err(open_error)?
-        .take(BYTES_MAX + 1)
+        .take(MAX_BYTES + 1)
         .read_to_end(&mut bytes)
         .map_err(open_error)?;
-    if bytes.len() as u64 > BYTES_MAX {
+    if bytes.len() as u64 > MAX_BYTES {
         return invalid(format!(
-            "{} is larger than {BYTES_MAX} bytes",
+            "{} is larger than {MAX_BYTES} bytes",
             path.display()
         ));
     }
@@ -333,9 +333,10 @@ fn convert(flag: &Flag, json: &Json) -> Result<Json, String> {
 
 fn wrong_type(flag: &Flag, json: &Json) -> String {
     // The message is logged, so it must not contain a password.
-    let reason = match flag.name.ends_with("password") {
-        true => "invalid value".into(),
-        false => format!("invalid value {json}"),
+    let reason = if flag.name.ends_with("password") {
+        "invalid value".into()
+    } else {
+        format!("invalid value {json}")
     };
     match json {
         Json::String(text) if flag.parse(text).is_ok() => {

@@ -45,7 +45,7 @@ use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, time::Duration};
 pub use node_go::{duration, url, url::Url};
 
 pub use self::load::embedded;
-pub use self::validate::SAMPLING_RATE_MAX;
+pub use self::validate::MAX_SAMPLING_RATE;
 pub use self::{
     auth_token::AuthToken,
     features::FeatureGates,

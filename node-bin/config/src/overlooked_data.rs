@@ -13,7 +13,7 @@ use std::{
 use super::{Config, LoadError};
 
 /// Maximum number of directory entries to examine, so that a large working directory does not delay the start.
-const ENTRIES_MAX: usize = 1000;
+const MAX_ENTRIES: usize = 1000;
 
 /// Returns the other data directories in the working directory, as absolute paths. Returns none if the operator has
 /// chosen the data directory.
@@ -54,7 +54,7 @@ fn find_in(working_dir: &Path, config: &Config) -> Vec<PathBuf> {
         .collect();
     let entries = fs::read_dir(working_dir).into_iter().flatten().flatten();
     let mut data_dirs: Vec<PathBuf> = entries
-        .take(ENTRIES_MAX)
+        .take(MAX_ENTRIES)
         .filter(|entry| may_hold_data(&entry.file_name().to_string_lossy()))
         .map(|entry| entry.path())
         .chain([working_dir.to_owned()])

@@ -7,7 +7,7 @@ use go_fmt::quoted;
 use super::{LoadError, duration, invalid, lenient, settings::Settings};
 
 /// Maximum number of prefixes in `--metrics-prefix`. Each one adds four series and a periodic scan.
-const METRICS_PREFIXES_MAX: usize = 64;
+const MAX_METRICS_PREFIXES: usize = 64;
 
 /// How a member manages its storage space.
 #[derive(Clone, Debug)]
@@ -67,9 +67,9 @@ pub(super) fn read(settings: &Settings) -> Result<SpaceConfig, LoadError> {
     let mut metrics_prefixes = settings.list("metrics-prefix");
     metrics_prefixes.sort();
     metrics_prefixes.dedup();
-    if metrics_prefixes.len() > METRICS_PREFIXES_MAX {
+    if metrics_prefixes.len() > MAX_METRICS_PREFIXES {
         return invalid(format!(
-            "--metrics-prefix names {} prefixes, but at most {METRICS_PREFIXES_MAX} are allowed; use `etcdctl du` for the others",
+            "--metrics-prefix names {} prefixes, but at most {MAX_METRICS_PREFIXES} are allowed; use `etcdctl du` for the others",
             metrics_prefixes.len()
         ));
     }

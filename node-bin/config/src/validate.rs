@@ -25,28 +25,28 @@ use super::{
 use crate::version::{self, Version};
 
 /// Maximum election timeout, in milliseconds. See etcd's tuning guide for the rationale.
-const ELECTION_MS_MAX: u64 = 50_000;
+const MAX_ELECTION_MS: u64 = 50_000;
 
 /// Minimum read and write timeout for peer connections.
-const RAFT_TIMEOUT_MIN: Duration = Duration::from_secs(5);
+const MIN_RAFT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Minimum interval of progress notifications (etcd: v3rpc/watch.go, `minWatchProgressInterval`).
-const WATCH_PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
+const MIN_WATCH_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The maximum trace sampling rate. The rate is the number of sampled requests per million.
-pub const SAMPLING_RATE_MAX: u32 = 1_000_000;
+pub const MAX_SAMPLING_RATE: u32 = 1_000_000;
 
 /// The maximum database size that etcd recommends.
 const QUOTA_RECOMMENDED: i64 = 8 << 30;
 
 /// Minimum WAL segment size. A smaller segment could not hold its header records.
-const SEGMENT_BYTES_MIN: u64 = 4096;
+const MIN_SEGMENT_BYTES: u64 = 4096;
 
 /// Minimum memory budget for in-flight requests and responses. A smaller value was probably meant as MiB.
-const IN_FLIGHT_BYTES_MIN: u64 = 8 << 20;
+const MIN_IN_FLIGHT_BYTES: u64 = 8 << 20;
 
 /// Minimum snapshot rate limit, in bytes per second. The receiver times out if the sender is much slower.
-const SNAPSHOT_RATE_MIN: u64 = 64 << 10;
+const MIN_SNAPSHOT_RATE: u64 = 64 << 10;
 
 /// Validates the settings and builds the configuration. If `advertise_unset` is true, the default for
 /// `--advertise-client-urls` must not be used.
@@ -139,7 +139,7 @@ pub(super) fn build(
         warning_apply_duration: settings.duration("warning-apply-duration"),
         warning_unary_request_duration: positive_duration("warning-unary-request-duration"),
         watch_progress_interval: positive_duration("watch-progress-notify-interval")
-            .max(WATCH_PROGRESS_INTERVAL_MIN),
+            .max(MIN_WATCH_PROGRESS_INTERVAL),
         cors: settings.without_default("cors"),
         host_whitelist: settings.get("host-whitelist"),
         metrics: match settings.text("metrics") {
@@ -176,10 +176,10 @@ fn tracing(settings: &Settings) -> Result<Option<TracingConfig>, LoadError> {
     let rate: i64 = settings.get("distributed-tracing-sampling-rate");
     let Some(sampling_rate) = u32::try_from(rate)
         .ok()
-        .filter(|rate| *rate <= SAMPLING_RATE_MAX)
+        .filter(|rate| *rate <= MAX_SAMPLING_RATE)
     else {
         return invalid(format!(
-            "--distributed-tracing-sampling-rate must be 0 to {SAMPLING_RATE_MAX}"
+            "--distributed-tracing-sampling-rate must be 0 to {MAX_SAMPLING_RATE}"
         ));
     };
     let text = |name| settings.text_or_default(name).into();
@@ -193,10 +193,10 @@ fn tracing(settings: &Settings) -> Result<Option<TracingConfig>, LoadError> {
 
 fn raft_timeout(settings: &Settings, name: &'static str, notes: &mut Vec<Note>) -> Duration {
     let timeout = settings.duration(name);
-    if timeout < RAFT_TIMEOUT_MIN {
+    if timeout < MIN_RAFT_TIMEOUT {
         notes.push(Note::Raised(name));
     }
-    timeout.max(RAFT_TIMEOUT_MIN)
+    timeout.max(MIN_RAFT_TIMEOUT)
 }
 
 fn bcrypt_cost(cost: u64, notes: &mut Vec<Note>) -> u32 {
@@ -316,9 +316,9 @@ fn check_timing(config: &Config) -> Result<(), LoadError> {
             "--election-timeout[{election}ms] should be at least as 5 times as --heartbeat-interval[{heartbeat}ms]"
         ));
     }
-    if election > ELECTION_MS_MAX {
+    if election > MAX_ELECTION_MS {
         return invalid(format!(
-            "--election-timeout[{election}ms] is too long, and should be set less than {ELECTION_MS_MAX}ms"
+            "--election-timeout[{election}ms] is too long, and should be set less than {MAX_ELECTION_MS}ms"
         ));
     }
     Ok(())
@@ -396,19 +396,19 @@ fn check_remaining_settings(
     if config.name == Settings::default().text_or_default("name") {
         notes.push(Note::DefaultName(config.name.clone()));
     }
-    if (config.max_in_flight_bytes).is_some_and(|bytes| bytes < IN_FLIGHT_BYTES_MIN) {
+    if (config.max_in_flight_bytes).is_some_and(|bytes| bytes < MIN_IN_FLIGHT_BYTES) {
         return invalid(format!(
-            "--max-in-flight-bytes must be 0 or at least {IN_FLIGHT_BYTES_MIN}"
+            "--max-in-flight-bytes must be 0 or at least {MIN_IN_FLIGHT_BYTES}"
         ));
     }
-    if (1..SNAPSHOT_RATE_MIN).contains(&config.snapshot_bytes_per_second) {
+    if (1..MIN_SNAPSHOT_RATE).contains(&config.snapshot_bytes_per_second) {
         return invalid(
             "--snapshot-bytes-per-second must be 0 or at least 64KiB; give a unit, as in 20MB",
         );
     }
     match config.wal_segment_bytes {
-        Some(bytes) if bytes < SEGMENT_BYTES_MIN => invalid(format!(
-            "--unsafe-wal-segment-bytes must be at least {SEGMENT_BYTES_MIN}"
+        Some(bytes) if bytes < MIN_SEGMENT_BYTES => invalid(format!(
+            "--unsafe-wal-segment-bytes must be at least {MIN_SEGMENT_BYTES}"
         )),
         _ => Ok(()),
     }

@@ -13,14 +13,14 @@ use serde_json::{Map, Number, Value};
 use super::value::{self, Kind};
 
 /// Maximum number of values in a file. An aliased value counts once per use.
-const VALUES_MAX: usize = 100_000;
+const MAX_VALUES: usize = 100_000;
 
 /// Each copy of a string counts toward the value limit, as one value per this many bytes. Strings are copied when an
 /// alias is expanded and when a key path is built.
 const BYTES_PER_VALUE: usize = 256;
 
 /// Maximum nesting depth.
-const DEPTH_MAX: usize = 64;
+const MAX_DEPTH: usize = 64;
 
 /// The first document of a file.
 #[derive(Debug, PartialEq)]
@@ -158,7 +158,7 @@ impl<'a> Reader<'a> {
     /// Reads the value that starts with this event. `path` is the key that it belongs to.
     fn value(&mut self, event: Event<'a>, depth: usize, path: &str) -> Result<Value, YamlError> {
         self.count(1)?;
-        if depth > DEPTH_MAX {
+        if depth > MAX_DEPTH {
             return Err(YamlError::TooDeep);
         }
         let (value, anchor) = match event {
@@ -253,7 +253,7 @@ impl<'a> Reader<'a> {
 
     fn count(&mut self, values: usize) -> Result<(), YamlError> {
         self.value_count = self.value_count.saturating_add(values);
-        if self.value_count > VALUES_MAX {
+        if self.value_count > MAX_VALUES {
             Err(YamlError::TooManyValues)
         } else {
             Ok(())

@@ -40,13 +40,13 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long collected data is cached and shared between browsers.
 const CACHE_TTL: Duration = Duration::from_secs(2);
 /// Maximum size of a `/metrics` response, which is typically a few hundred kB. Larger responses count as unreadable.
-const METRICS_BYTES_MAX: usize = 4 << 20;
+const MAX_METRICS_BYTES: usize = 4 << 20;
 /// Maximum number of members to query. Additional members are only listed by name.
-const MEMBERS_MAX: usize = 16;
+const MAX_MEMBERS: usize = 16;
 /// Maximum number of peer URLs, and of client URLs, to try per member. Additional URLs are ignored.
-const URLS_MAX: usize = 3;
+const MAX_URLS: usize = 3;
 /// Maximum length of a failure reason, in characters. Longer reasons are truncated.
-const REASON_CHARS_MAX: usize = 200;
+const MAX_REASON_CHARS: usize = 200;
 
 pub(crate) struct Collector {
     member: Arc<RunningMember>,
@@ -84,7 +84,7 @@ struct Failure {
 
 impl Failure {
     fn new(status: Option<StatusCode>, reason: impl ToString) -> Failure {
-        let reason = printable(reason.to_string(), REASON_CHARS_MAX);
+        let reason = printable(reason.to_string(), MAX_REASON_CHARS);
         Failure { status, reason }
     }
 }
@@ -174,8 +174,8 @@ impl Collector {
         let requested_at = unix_time();
         let report = if member.id == self.member.id() {
             self.local.report().await
-        } else if position >= MEMBERS_MAX {
-            Err(format!("the console queries at most {MEMBERS_MAX} members"))
+        } else if position >= MAX_MEMBERS {
+            Err(format!("the console queries at most {MAX_MEMBERS} members"))
         } else {
             self.fetch_report(&member, cache, &mut observation).await
         };
@@ -264,7 +264,7 @@ impl Collector {
         let client = client.map_err(|reason| Failure::new(None, reason))?;
         let path = format!("{url}/metrics");
         let response = client
-            .get(&path, HeaderMap::new(), RESPONSE_TIMEOUT, METRICS_BYTES_MAX)
+            .get(&path, HeaderMap::new(), RESPONSE_TIMEOUT, MAX_METRICS_BYTES)
             .await;
         let (status, _, body) = response.map_err(|reason| Failure::new(None, reason))?;
         let scraped_at = unix_time();
@@ -292,7 +292,7 @@ where
     }
     let attempts: Vec<_> = urls
         .iter()
-        .take(URLS_MAX)
+        .take(MAX_URLS)
         .map(|url| Box::pin(request(url)))
         .collect();
     select_ok(attempts).await.map(|(response, _)| response)

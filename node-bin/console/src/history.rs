@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 /// Seconds between two points of a plot.
 pub(crate) const STEP_SECS: f64 = 10.0;
 /// Maximum number of points per plot, which covers one hour. The oldest points are dropped first.
-const POINTS_MAX: usize = 360;
+const MAX_POINTS: usize = 360;
 /// Maximum number of events. The oldest events are dropped first.
-const EVENTS_MAX: usize = 128;
+const MAX_EVENTS: usize = 128;
 /// Maximum length of an event's text, in characters. Longer texts are truncated.
-const EVENT_CHARS_MAX: usize = 64;
+const MAX_EVENT_CHARS: usize = 64;
 /// The allowed time between the two readings that form a window, in seconds. A shorter window has too few observations,
 /// and a longer one does not reflect the current state.
 const WINDOW: std::ops::Range<f64> = 4.0..3.0 * STEP_SECS;
@@ -200,11 +200,11 @@ impl Timeline {
     fn enforce_limits(&mut self) {
         self.plots
             .retain(|name, _| PLOTS.iter().any(|(known, _)| known == name));
-        keep_last(&mut self.times, POINTS_MAX);
+        keep_last(&mut self.times, MAX_POINTS);
         self.plots
             .values_mut()
-            .for_each(|plot| keep_last(plot, POINTS_MAX));
-        keep_last(&mut self.events, EVENTS_MAX);
+            .for_each(|plot| keep_last(plot, MAX_POINTS));
+        keep_last(&mut self.events, MAX_EVENTS);
     }
 }
 
@@ -291,7 +291,7 @@ impl Report {
         report.hour.enforce_limits();
         for event in &mut report.hour.events {
             for text in event.peer.iter_mut().chain([&mut event.what]) {
-                *text = printable(&*text, EVENT_CHARS_MAX);
+                *text = printable(&*text, MAX_EVENT_CHARS);
             }
         }
         Ok(report)
@@ -427,8 +427,8 @@ mod tests {
             hour.plots["cpu"].len(),
             hour.events.len(),
         ];
-        assert_eq!(sizes, [POINTS_MAX, 1, POINTS_MAX, EVENTS_MAX]);
-        assert_eq!(hour.events[0].what, r"\u202e".repeat(EVENT_CHARS_MAX) + "…");
+        assert_eq!(sizes, [MAX_POINTS, 1, MAX_POINTS, MAX_EVENTS]);
+        assert_eq!(hour.events[0].what, r"\u202e".repeat(MAX_EVENT_CHARS) + "…");
         assert!(
             parse(json!({ "format": 2 }))
                 .unwrap_err()

@@ -1,12 +1,8 @@
 //! The local member's readings. They are parsed from its `/metrics` output by the same code that parses etcd's.
 //!
-//! Invariant: only one reading is taken at a time, on a dedicated thread, even if the request for it is cancelled.
+//! Invariant: only one reading is taken at a time, on a dedicated thread, even if the request for it is canceled.
 
-use std::{
-    sync::Arc,
-    thread,
-    time::{Duration, SystemTime},
-};
+use std::{sync::Arc, thread, time::Duration};
 
 use kvstore::Reader;
 use node_checks::Reading;

@@ -28,9 +28,9 @@ use crate::{
 const PATH: &str = "/console";
 /// Maximum number of concurrent data requests from browsers; additional ones get a 503. These requests can take
 /// seconds, and must not use up the ten connections that the metrics URLs allow, because health probes need them too.
-const BROWSERS_MAX: usize = 4;
+const MAX_BROWSERS: usize = 4;
 /// Maximum number of concurrent requests from other members; additional ones get a 503.
-const MEMBERS_MAX: usize = 16;
+const MAX_MEMBERS: usize = 16;
 
 const JS_CONTENT_TYPE: &str = "text/javascript; charset=utf-8";
 /// The path relative to [`PATH`], the content type and the content of each file.
@@ -86,7 +86,7 @@ const HEADERS: [(HeaderName, &str); 4] = [
 ];
 
 pub(crate) fn browser_router(collector: Arc<Collector>) -> Router {
-    let permits = Arc::new(Semaphore::new(BROWSERS_MAX));
+    let permits = Arc::new(Semaphore::new(MAX_BROWSERS));
     let data = move |request: Request| async move {
         if is_from_other_site(&request) {
             return error(
@@ -118,7 +118,7 @@ pub(crate) fn browser_router(collector: Arc<Collector>) -> Router {
 }
 
 pub(crate) fn peer_endpoints(local: Arc<LocalMetrics>) -> MoreEndpoints {
-    let permits = Arc::new(Semaphore::new(MEMBERS_MAX));
+    let permits = Arc::new(Semaphore::new(MAX_MEMBERS));
     Arc::new(move |method, path| {
         (path == REPORT_PATH).then(|| {
             let local = local.clone();
@@ -129,9 +129,10 @@ pub(crate) fn peer_endpoints(local: Arc<LocalMetrics>) -> MoreEndpoints {
                 json.map(Bytes::from).map_err(|error| error.to_string())
             };
             let response = async move {
-                match is_get {
-                    true => respond_with_permit(&permits, report).await,
-                    false => method_not_allowed("GET"),
+                if is_get {
+                    respond_with_permit(&permits, report).await
+                } else {
+                    method_not_allowed("GET")
                 }
             };
             response.boxed()

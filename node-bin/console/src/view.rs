@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use node_checks::{
     Cluster, Finding, Level, Link, Member, Reading, examine, limits, may_restart,
-    text::{NAME_CHARS_MAX, list, time},
+    text::{MAX_NAME_CHARS, list, time},
 };
 use serde_json::{Map, Value, json};
 use transport_http::net::PeerUrl;
@@ -19,9 +19,9 @@ const SKIPPED_CHECKS: [&str; 3] = ["split", "certificate", "open"];
 /// How long events are shown, in seconds. This matches the span of the plots.
 const EVENT_MAX_AGE_SECS: f64 = 3600.0;
 /// Maximum number of events across all members. The oldest events are omitted.
-const EVENTS_MAX: usize = 100;
+const MAX_EVENTS: usize = 100;
 /// Maximum number of links named in a finding. The link matrix on the page shows all of them.
-const NAMED_LINKS_MAX: usize = 2;
+const MAX_NAMED_LINKS: usize = 2;
 
 /// The result of querying all members once.
 pub(crate) struct ClusterObservation {
@@ -80,7 +80,7 @@ impl ClusterObservation {
             .collect();
         events.retain(|(timestamp, _)| *timestamp > self.observed_at - EVENT_MAX_AGE_SECS);
         events.sort_by(|a, b| b.0.total_cmp(&a.0));
-        let events = events.into_iter().take(EVENTS_MAX);
+        let events = events.into_iter().take(MAX_EVENTS);
         json!({
             "at": self.observed_at,
             "cluster": self.cluster,
@@ -110,7 +110,7 @@ impl ClusterObservation {
             .map(|(report, _)| report);
         // A name can be a megabyte long, so copy only its start. Keep one character over the limit, so that the name is
         // later marked as truncated.
-        let name = member.name.chars().take(NAME_CHARS_MAX + 1);
+        let name = member.name.chars().take(MAX_NAME_CHARS + 1);
         Member {
             id: member.id.to_string(),
             name: name.filter(|_| self.has_names).collect(),
@@ -232,21 +232,22 @@ fn degraded_links_finding(cluster: &Cluster) -> Option<Finding> {
         1 => "1 link is slow or broken".into(),
         count => format!("{count} links are slow or broken"),
     };
-    if degraded.len() > NAMED_LINKS_MAX {
-        degraded.splice(NAMED_LINKS_MAX.., ["more".into()]);
+    if degraded.len() > MAX_NAMED_LINKS {
+        degraded.splice(MAX_NAMED_LINKS.., ["more".into()]);
     }
-    let (level, caveat) = match is_settling {
-        true => (
+    let (level, caveat) = if is_settling {
+        (
             Level::Hint,
             format!(
                 "Round-trip times are elevated for up to {} after a member starts.",
                 time(limits::ROUND_TRIP_AGE)
             ),
-        ),
-        false => (
+        )
+    } else {
+        (
             Level::Warning,
             "There are not enough probes yet to determine the cause.".into(),
-        ),
+        )
     };
     Some(Finding {
         id: "links",

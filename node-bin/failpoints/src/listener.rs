@@ -26,8 +26,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::Failpoints;
 
 /// Maximum size of a request body, in bytes.
-const BODY_MAX: usize = 64 << 10;
-const CONNECTIONS_MAX: usize = 64;
+const MAX_BODY: usize = 64 << 10;
+const MAX_CONNECTIONS: usize = 64;
 /// Timeout for a connection, which carries a single request.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before retrying after an accept error.
@@ -75,7 +75,7 @@ async fn accept(listener: TcpListener, failpoints: &'static Failpoints) -> io::R
     loop {
         tokio::select! {
             Some(_) = connections.join_next() => {}
-            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+            accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
                 Ok((stream, _)) => {
                     connections.spawn(timeout(CONNECTION_TIMEOUT, serve(stream, failpoints)));
                 }
@@ -105,7 +105,7 @@ async fn respond(
     failpoints: &Failpoints,
 ) -> Result<Response<Full<Bytes>>, !> {
     let (head, body) = request.into_parts();
-    let Ok(body) = Limited::new(body, BODY_MAX).collect().await else {
+    let Ok(body) = Limited::new(body, MAX_BODY).collect().await else {
         return Ok(error(
             StatusCode::BAD_REQUEST,
             "the request body cannot be read",

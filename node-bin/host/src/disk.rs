@@ -20,9 +20,9 @@ use procfs_core::{FromRead, process::Io};
 use rustix::{fs::statvfs, io::retry_on_intr, process::geteuid};
 
 /// ext4 keeps 2 % of its blocks for metadata, up to this many, and withholds them even from root.
-const EXT4_METADATA_BLOCKS_MAX: u64 = 4096;
+const MAX_EXT4_METADATA_BLOCKS: u64 = 4096;
 /// Minimum number of bytes written between two forced commits. A commit also flushes the data of other processes.
-const COMMIT_BYTES_MIN: u64 = 4 << 20;
+const MIN_COMMIT_BYTES: u64 = 4 << 20;
 /// Interval between forced commits while space is short, so that freed space is noticed without further writes.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -94,7 +94,7 @@ impl Volume {
         let sizes = retry_on_intr(|| statvfs(&self.dir))?;
         let mut blocks = sizes.f_bavail;
         if self.uses_root_blocks {
-            let metadata_blocks = (sizes.f_blocks / 50).min(EXT4_METADATA_BLOCKS_MAX);
+            let metadata_blocks = (sizes.f_blocks / 50).min(MAX_EXT4_METADATA_BLOCKS);
             blocks = blocks.max(sizes.f_bfree.saturating_sub(metadata_blocks));
         }
         Ok(Space {
@@ -107,7 +107,7 @@ impl Volume {
 /// Whether the reported space may be wrong by enough to matter, given the writes and the time since the last commit.
 fn needs_commit(headroom: u64, written: u64, elapsed: Duration) -> bool {
     // Use half of the headroom as the threshold, because a write takes up more space on disk than its own size.
-    written >= (headroom / 2).max(COMMIT_BYTES_MIN) || (headroom == 0 && elapsed >= COMMIT_INTERVAL)
+    written >= (headroom / 2).max(MIN_COMMIT_BYTES) || (headroom == 0 && elapsed >= COMMIT_INTERVAL)
 }
 
 /// Reads a file in `/proc`. Returns an empty string on failure.

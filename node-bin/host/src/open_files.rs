@@ -12,19 +12,19 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 const RESERVED_INTERNAL_FDS: u64 = 90;
 /// Minimum number of descriptors for incoming peer connections. This is enough for the Raft streams, probes and
 /// pipeline requests of eight peers.
-const PEERS_MIN: u64 = 50;
+const MIN_PEERS: u64 = 50;
 /// Maximum number of descriptors for incoming peer connections.
-const PEERS_MAX: u64 = 1024;
+const MAX_PEERS: u64 = 1024;
 /// Minimum number of descriptors for `--listen-metrics-urls`, so that probes still work when clients have used up all
 /// of their descriptors.
-const MONITORING_MIN: u64 = 10;
+const MIN_MONITORING: u64 = 10;
 /// Maximum number of descriptors for `--listen-metrics-urls`. A large cluster may run a scraper on every node.
-const MONITORING_MAX: u64 = 1024;
+const MAX_MONITORING: u64 = 1024;
 /// The peer and metrics ports get more than their minimum only once clients have this many descriptors. Up to that
 /// point, clients get as many descriptors as they would in etcd.
 const CLIENTS_PRIORITY_FDS: u64 = 8192;
 /// Number of descriptors for client connections if the system sets no open file limit.
-const CLIENTS_MAX: u64 = 1 << 20;
+const MAX_CLIENTS: u64 = 1 << 20;
 
 /// The limit leaves no file descriptors for clients. The message is etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -72,20 +72,20 @@ impl ConnectionShares {
 
     /// Divides `limit` among the port types. `None` means that there is no limit.
     fn from_limit(limit: Option<u64>) -> Result<ConnectionShares, TooFewFiles> {
-        let needed = RESERVED_INTERNAL_FDS + PEERS_MIN + MONITORING_MIN;
-        let limit = limit.unwrap_or(needed + PEERS_MAX + MONITORING_MAX + CLIENTS_MAX);
+        let needed = RESERVED_INTERNAL_FDS + MIN_PEERS + MIN_MONITORING;
+        let limit = limit.unwrap_or(needed + MAX_PEERS + MAX_MONITORING + MAX_CLIENTS);
         let spare = match limit.checked_sub(needed) {
             Some(spare) if spare > 0 => spare,
             _ => return Err(TooFewFiles { limit, needed }),
         };
         let surplus = spare.saturating_sub(CLIENTS_PRIORITY_FDS);
-        let extra_peers = (surplus / 32).min(PEERS_MAX - PEERS_MIN);
-        let extra_monitoring = (surplus / 32).min(MONITORING_MAX - MONITORING_MIN);
+        let extra_peers = (surplus / 32).min(MAX_PEERS - MIN_PEERS);
+        let extra_monitoring = (surplus / 32).min(MAX_MONITORING - MIN_MONITORING);
         let count = |files: u64| usize::try_from(files).unwrap_or(usize::MAX);
         Ok(ConnectionShares {
-            peers: count(PEERS_MIN + extra_peers),
-            monitoring: count(MONITORING_MIN + extra_monitoring),
-            clients: count((spare - extra_peers - extra_monitoring).min(CLIENTS_MAX)),
+            peers: count(MIN_PEERS + extra_peers),
+            monitoring: count(MIN_MONITORING + extra_monitoring),
+            clients: count((spare - extra_peers - extra_monitoring).min(MAX_CLIENTS)),
         })
     }
 }

@@ -13,7 +13,7 @@ use crate::memory;
 /// tenth of this amount.
 const MEMORY_PER_CORE: u64 = 128 << 20;
 /// A low memory limit never reduces the core count below this, so that one long read cannot occupy every thread.
-const CORES_MIN: usize = 2;
+const MIN_CORES: usize = 2;
 /// How much bulk work raises a thread's nice value. At 5, the thread gets a third of a normal thread's share of a busy
 /// core. At 10, lists were slower than etcd's next to busy processes.
 const BULK_NICENESS: i32 = 5;
@@ -59,7 +59,7 @@ pub fn cores() -> usize {
 fn cores_within(available: usize, memory_limit: Option<u64>) -> usize {
     let cores_by_memory =
         memory_limit.and_then(|limit| usize::try_from(limit / MEMORY_PER_CORE).ok());
-    cores_by_memory.map_or(available, |cores| available.min(cores.max(CORES_MIN)))
+    cores_by_memory.map_or(available, |cores| available.min(cores.max(MIN_CORES)))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Loads the TLS certificates, or generates them for `--auto-tls` and `--peer-auto-tls` (etcd: server/embed/config.go,
 //! `PeerSelfCert` and `ClientSelfCert`).
 
-use std::{path::Path, time::SystemTime};
+use std::path::Path;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use node_config::{Audience, Config, TlsConfig, Url};

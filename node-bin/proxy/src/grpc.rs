@@ -62,14 +62,14 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for scraping a member's metrics.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a metrics response.
-const SCRAPE_BYTES_MAX: usize = 64 << 20;
+const MAX_SCRAPE_BYTES: usize = 64 << 20;
 /// Timeout for connecting to a member.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the proxy retries a request that has no deadline on other members. This does not limit the wait for the
 /// response, which is up to the client.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum request size, unless `--max-recv-bytes` is larger. By default, members have a much lower limit.
-const REQUEST_BYTES_MIN: usize = 32 << 20;
+const MIN_REQUEST_BYTES: usize = 32 << 20;
 
 #[derive(Args)]
 pub struct GrpcProxy {
@@ -146,7 +146,7 @@ impl GrpcProxy {
             format!("--auto-tls={}", self.auto_tls),
             format!("--listen-metrics-urls={}", self.metrics_addr),
         ])?;
-        if (1..REQUEST_BYTES_MIN).contains(&self.max_recv_bytes) {
+        if (1..MIN_REQUEST_BYTES).contains(&self.max_recv_bytes) {
             log_ignored(
                 "max-recv-bytes",
                 "the proxy always accepts requests of up to 32 MiB",
@@ -240,7 +240,7 @@ impl GrpcProxy {
             cluster: cluster.with_retry_timeout(RETRY_TIMEOUT),
             hub: Hub::new(namespace.clone(), &recorder),
             advertisement: self.build_advertisement(&namespace)?,
-            request_bytes_max: self.max_recv_bytes.max(REQUEST_BYTES_MIN),
+            request_bytes_max: self.max_recv_bytes.max(MIN_REQUEST_BYTES),
             namespace,
             http,
             scrape_url,
@@ -333,7 +333,7 @@ impl Proxy {
         let url = format!("{}/metrics", self.scrape_url.as_str().trim_end_matches('/'));
         let response = self
             .http
-            .get(&url, HeaderMap::new(), SCRAPE_TIMEOUT, SCRAPE_BYTES_MAX);
+            .get(&url, HeaderMap::new(), SCRAPE_TIMEOUT, MAX_SCRAPE_BYTES);
         match response.await {
             Ok((status, headers, body)) => {
                 let default_type = HeaderValue::from_static(metrics::CONTENT_TYPE);

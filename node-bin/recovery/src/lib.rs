@@ -14,7 +14,6 @@ use std::{
     fs,
     io::{self, ErrorKind, Write},
     path::{Path, PathBuf},
-    time::SystemTime,
 };
 
 use kvstore::{

@@ -124,7 +124,7 @@ impl Metrics {
         text
     }
 
-    /// Runs the exporter's upkeep until `stop` is cancelled, so that histograms stay small.
+    /// Runs the exporter's upkeep until `stop` is canceled, so that histograms stay small.
     pub async fn upkeep(self, stop: CancellationToken) {
         let mut timer = tokio::time::interval(UPKEEP_INTERVAL);
         timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn upkeep_stops_when_its_token_is_cancelled() {
+    async fn upkeep_stops_when_its_token_is_canceled() {
         let stop = CancellationToken::new();
         let task = tokio::spawn(Metrics::new().unwrap().upkeep(stop.clone()));
         stop.cancel();

@@ -28,7 +28,7 @@ use self::format::Recording;
 pub const PATH: &str = "/debug/pprof/";
 /// Default profile duration, as in Go.
 const DEFAULT_SECONDS: u64 = 30;
-const SECONDS_MAX: u64 = 600;
+const MAX_SECONDS: u64 = 600;
 /// Profiles that are specific to the Go runtime.
 const EMPTY_PROFILES: [&str; 6] = [
     "allocs",
@@ -99,7 +99,7 @@ async fn cpu(
     let seconds = seconds
         .filter(|seconds| *seconds > 0)
         .unwrap_or(DEFAULT_SECONDS);
-    let duration = Duration::from_secs(seconds.min(SECONDS_MAX));
+    let duration = Duration::from_secs(seconds.min(MAX_SECONDS));
     let (_cancel_tx, cancel_rx) = mpsc::channel();
     let response = spawn_blocking(move || {
         let recording = recording::record(duration, fallback_dir.as_deref(), &cancel_rx);

@@ -22,9 +22,10 @@ pub(crate) fn redact_args(args: &[String]) -> Vec<&str> {
 
 /// Returns the value of a flag or variable, redacted if it is a secret.
 pub(crate) fn redact_value<'a>(name: &str, value: &'a str) -> &'a str {
-    match has_password(name, value) {
-        true => REDACTED,
-        false => redact(value),
+    if has_password(name, value) {
+        REDACTED
+    } else {
+        redact(value)
     }
 }
 

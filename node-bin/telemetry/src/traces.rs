@@ -18,7 +18,7 @@ use std::{
 };
 
 use http::HeaderMap;
-use node_config::{SAMPLING_RATE_MAX, TracingConfig};
+use node_config::{MAX_SAMPLING_RATE, TracingConfig};
 use opentelemetry_proto::tonic::{
     common::v1::KeyValue,
     trace::v1::{
@@ -41,7 +41,7 @@ pub use self::{
 };
 
 /// Maximum number of events in a span, as in the OpenTelemetry SDKs.
-const EVENTS_MAX: usize = 128;
+const MAX_EVENTS: usize = 128;
 /// Span flag: the trace is sampled.
 const SAMPLED: u32 = 1;
 /// Span flag: it is known whether the parent is in another process.
@@ -63,7 +63,7 @@ impl Tracer {
         Tracer {
             queue: exporter.queue(),
             // At most 2^63.
-            sampling_threshold: (scaled_rate / u128::from(SAMPLING_RATE_MAX)) as u64,
+            sampling_threshold: (scaled_rate / u128::from(MAX_SAMPLING_RATE)) as u64,
         }
     }
 
@@ -111,7 +111,7 @@ impl CallSpan {
     /// Adds an event with the current time.
     pub fn event(&self, name: &str) {
         let mut events = self.events.lock();
-        if events.len() < EVENTS_MAX {
+        if events.len() < MAX_EVENTS {
             events.push(Event {
                 time_unix_nano: self.clock.now(),
                 name: name.into(),

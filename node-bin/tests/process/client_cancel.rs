@@ -48,12 +48,15 @@ async fn a_lock_that_is_dropped_while_it_waits_leaves_the_queue() {
 }
 
 #[tokio::test]
-async fn cancelling_a_lock_attempt_at_any_step_leaves_the_lock_free() {
+async fn canceling_a_lock_attempt_at_any_step_leaves_the_lock_free() {
     let (client, _member) = client_and_member();
     for use_try_lock in [false, true] {
-        let acquire = async || match use_try_lock {
-            true => client.try_lock("l", TTL).await.transpose(),
-            false => Some(client.lock("l", TTL).await),
+        let acquire = async || {
+            if use_try_lock {
+                client.try_lock("l", TTL).await.transpose()
+            } else {
+                Some(client.lock("l", TTL).await)
+            }
         };
         for polls in 1.. {
             if let Some(Some(lock)) = poll_at_most(polls, acquire()).await {
@@ -66,7 +69,7 @@ async fn cancelling_a_lock_attempt_at_any_step_leaves_the_lock_free() {
 }
 
 #[tokio::test]
-async fn a_cancelled_unlock_completes_in_the_background() {
+async fn a_canceled_unlock_completes_in_the_background() {
     let (client, _member) = client_and_member();
     let lock = client.lock("l", TTL).await.unwrap();
     // The runtime has one thread, so the request is dropped before the connection's task can send it.

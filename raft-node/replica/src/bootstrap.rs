@@ -152,11 +152,18 @@ fn initial_membership(
 /// Fails if the new cluster would reuse an old cluster's ID, because members of the old cluster would mistake the new
 /// cluster for their own.
 fn check_cluster_id_unused(old: &Bookmark, new: ClusterId) -> Result<(), StartError> {
-    match old.cluster == new.0 || old.membership.bootstrap_record.replaced_clusters.contains(&new.0) {
-        true => Err(StartError::Settings(
+    if old.cluster == new.0
+        || old
+            .membership
+            .bootstrap_record
+            .replaced_clusters
+            .contains(&new.0)
+    {
+        Err(StartError::Settings(
             "the state comes from a cluster with the same name and members; choose a new `cluster_name`".into(),
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

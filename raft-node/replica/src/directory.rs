@@ -38,9 +38,10 @@ pub(crate) fn open(
         names => Some(names.map_err(read_error())?),
     };
     if !DurableLog::exists(options).map_err(|error| log_start_error(settings, error))? {
-        return match has_state || names.iter().flatten().any(|name| name.contains(".snap")) {
-            true => Err(missing_log_error(settings)),
-            false => Ok(None),
+        return if has_state || names.iter().flatten().any(|name| name.contains(".snap")) {
+            Err(missing_log_error(settings))
+        } else {
+            Ok(None)
         };
     } else if names.is_none() {
         return Err(StartError::Damaged(format!(

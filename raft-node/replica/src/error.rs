@@ -16,9 +16,10 @@ pub(crate) const REPLACE_MEMBER_ADVICE: &str = "If the data is gone and the othe
 /// use raft_node_replica::Error;
 ///
 /// fn advice(error: &Error) -> &'static str {
-///     match error.may_still_apply() {
-///         true => "repeat it only with the same token",
-///         false => "this call has changed nothing",
+///     if error.may_still_apply() {
+///         "repeat it only with the same token"
+///     } else {
+///         "this call has changed nothing"
 ///     }
 /// }
 /// ```

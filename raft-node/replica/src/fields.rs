@@ -20,7 +20,7 @@ const MAP32: u8 = 0xdf;
 const ARRAY32: u8 = 0xdd;
 /// Maximum number of distinct fields in one command that `FieldSearch::is_skipped` probes. Each probe decodes the entire
 /// command.
-const PROBES_MAX: usize = 64;
+const MAX_PROBES: usize = 64;
 
 /// Fails if a custom codec enables the check for unknown fields but does not produce MessagePack. Marking a command in
 /// any other format would corrupt it.
@@ -164,7 +164,7 @@ impl FieldSearch<'_> {
     /// missing after re-encoding, because it has an alias or is omitted when empty. To tell the two cases apart, this
     /// replaces the field's value with one that no type accepts. Decoding then succeeds only if the field is ignored.
     fn is_skipped(&mut self, field_id: u64) -> bool {
-        if self.known.len() >= PROBES_MAX || !self.known.insert(field_id) {
+        if self.known.len() >= MAX_PROBES || !self.known.insert(field_id) {
             return false;
         }
         let mut probe = self.original.clone();

@@ -11,9 +11,9 @@ use raft_node::{ConfChange, ConfChangeType, ConfState, MemberId};
 use transport_http::net::PeerUrl;
 
 /// Maximum number of members in a cluster.
-const MEMBERS_MAX: usize = 64;
+const MAX_MEMBERS: usize = 64;
 /// Maximum length of a member's URL, in bytes.
-const URL_BYTES_MAX: usize = 300;
+const MAX_URL_BYTES: usize = 300;
 
 /// A member of the cluster.
 #[derive(Clone, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub enum Rejection {
     #[error("{0}")]
     Url(String),
     /// The cluster already has the maximum of 64 members.
-    #[error("a cluster can have at most {MEMBERS_MAX} members")]
+    #[error("a cluster can have at most {MAX_MEMBERS} members")]
     TooMany,
     /// The member is the only voter.
     #[error("the last voter cannot be removed")]
@@ -252,7 +252,7 @@ impl Membership {
             Change::Bootstrap(url) | Change::AddLearner(url) => {
                 if id.0 == 0 || self.is_removed(id) || self.member(id).is_some() {
                     return Err(Rejection::IdTaken(id));
-                } else if self.members.len() >= MEMBERS_MAX {
+                } else if self.members.len() >= MAX_MEMBERS {
                     return Err(Rejection::TooMany);
                 }
                 self.check_url_unused(url)?;
@@ -297,9 +297,9 @@ impl Membership {
 
 /// Checks that other members could connect to this URL, given whether the cluster uses TLS.
 pub(crate) fn check_url(url: &str, has_tls: bool) -> Result<PeerUrl, Rejection> {
-    if url.len() > URL_BYTES_MAX {
+    if url.len() > MAX_URL_BYTES {
         return Err(Rejection::Url(format!(
-            "a URL must not exceed {URL_BYTES_MAX} bytes"
+            "a URL must not exceed {MAX_URL_BYTES} bytes"
         )));
     }
     let parsed = PeerUrl::parse(url).map_err(|error| Rejection::Url(error.to_string()))?;

@@ -28,7 +28,7 @@ use crate::{
 
 const REPORT_PATH: &str = "/replica";
 /// Maximum size of a report, in bytes. A member that sends a larger one is treated as unresponsive.
-const REPORT_BYTES_MAX: usize = 4 << 20;
+const MAX_REPORT_BYTES: usize = 4 << 20;
 
 /// A member's status report, which other members fetch.
 #[derive(Clone, PartialEq, Message)]
@@ -85,7 +85,7 @@ pub(crate) async fn fetch_reports(
     let fetch_one = async |url: String| {
         let path = format!("{url}{REPORT_PATH}");
         let response = client
-            .get(&path, HeaderMap::new(), timeout, REPORT_BYTES_MAX)
+            .get(&path, HeaderMap::new(), timeout, MAX_REPORT_BYTES)
             .await;
         let (status, _, body) = response?;
         let report = StatusReport::decode(body)
@@ -201,7 +201,7 @@ impl Listener {
         Listener(Box::new(acceptor))
     }
 
-    /// Serves requests from other members until `stop` is cancelled.
+    /// Serves requests from other members until `stop` is canceled.
     pub(crate) async fn serve<S: Application>(
         self,
         shared: Arc<Shared<S>>,
@@ -229,9 +229,10 @@ impl<A: Acceptor> DynAcceptor for A {
         user_timeout: Duration,
         is_wrapped: bool,
     ) -> BoxFuture<'_, io::Result<Accepted>> {
-        match is_wrapped {
-            true => Box::pin(self.accept_to_wrap(user_timeout)),
-            false => Box::pin(self.accept(user_timeout)),
+        if is_wrapped {
+            Box::pin(self.accept_to_wrap(user_timeout))
+        } else {
+            Box::pin(self.accept(user_timeout))
         }
     }
 }

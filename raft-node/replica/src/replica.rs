@@ -206,9 +206,10 @@ impl<S: Application> Replica<S> {
 
     /// Returns the corruption in this member's files, if that is why it [failed](ShutdownReason::Failed).
     pub fn corruption(&self) -> Option<Corruption> {
-        match self.supervisor.has_lost_data.load(Relaxed) {
-            true => Some(Corruption::Mismatch),
-            false => self.supervisor.node.corruption(),
+        if self.supervisor.has_lost_data.load(Relaxed) {
+            Some(Corruption::Mismatch)
+        } else {
+            self.supervisor.node.corruption()
         }
     }
 

@@ -49,9 +49,9 @@ pub(crate) struct Supervisor<S: Application> {
     pub has_lost_data: AtomicBool,
     /// The commands, reads and membership changes in progress. A graceful stop closes it, which rejects new ones.
     pub requests: TaskTracker,
-    /// Cancelled when a graceful stop starts to wait for `requests`.
+    /// Canceled when a graceful stop starts to wait for `requests`.
     pub stopping: CancellationToken,
-    /// Cancelled when the files and the port are closed.
+    /// Canceled when the files and the port are closed.
     pub closed: CancellationToken,
 }
 
@@ -254,9 +254,10 @@ impl<S: Application> Supervisor<S> {
         loop {
             sleep(SNAPSHOT_CHECK_INTERVAL).await;
             let index = self.node.status().snapshot_index;
-            let path = match index > 0 && !S::HAS_DISK {
-                true => self.snapshots.path(index),
-                false => self.snapshots.dir.clone(),
+            let path = if index > 0 && !S::HAS_DISK {
+                self.snapshots.path(index)
+            } else {
+                self.snapshots.dir.clone()
             };
             let disk = self.snapshots.disk.clone();
             let required_path = path.clone();

@@ -21,7 +21,7 @@ pub const MAX_RETAINED_TOKENS: usize = 100_000;
 
 /// Maximum total size of the outputs retained with tokens. If exceeded, the oldest outputs are dropped, but their
 /// tokens are kept.
-const OUTPUT_BYTES_MAX: usize = 32 << 20;
+const MAX_OUTPUT_BYTES: usize = 32 << 20;
 
 /// Identifies a command, so that it is applied only once no matter how often it is
 /// [proposed](crate::Replica::propose_once).
@@ -95,7 +95,7 @@ impl UsedToken {
         let high = (token.key >> 64) as u64;
         let low = token.key as u64;
         // An oversized output must not evict all the others.
-        let output = output.filter(|output| output.len() <= OUTPUT_BYTES_MAX / 8);
+        let output = output.filter(|output| output.len() <= MAX_OUTPUT_BYTES / 8);
         UsedToken {
             high,
             low,
@@ -207,7 +207,7 @@ impl Tokens {
             self.horizon = oldest.index;
             self.first_output_sequence = self.first_output_sequence.max(self.first_sequence);
         }
-        while self.output_bytes > OUTPUT_BYTES_MAX {
+        while self.output_bytes > MAX_OUTPUT_BYTES {
             let dropped = self.used[self.first_output_sequence - self.first_sequence]
                 .output
                 .take();
@@ -260,7 +260,7 @@ mod tests {
 
     #[test]
     fn large_outputs_are_dropped_but_their_tokens_are_retained() {
-        let large = Bytes::from(vec![0; OUTPUT_BYTES_MAX / 8 + 1]);
+        let large = Bytes::from(vec![0; MAX_OUTPUT_BYTES / 8 + 1]);
         let mut tokens = Tokens::default();
         for index in 1..=9 {
             tokens.add(UsedToken::new(token(index), index, Some(large.slice(1..))));

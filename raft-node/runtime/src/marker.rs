@@ -16,7 +16,7 @@ use raft_node::{
 };
 
 /// Maximum number of bytes read from a marker.
-const TEXT_BYTES_MAX: usize = 4096;
+const MAX_TEXT_BYTES: usize = 4096;
 
 /// What a marker says about its member.
 #[derive(Clone, Copy, PartialEq)]
@@ -81,7 +81,7 @@ impl<'d> Marker<'d> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             file => file?,
         };
-        let mut text = [0; TEXT_BYTES_MAX];
+        let mut text = [0; MAX_TEXT_BYTES];
         let length = file.read_at(&mut text, 0).unwrap_or(0);
         Ok(Some(String::from_utf8_lossy(&text[..length]).into()))
     }

@@ -39,7 +39,7 @@ impl RaftRuntime {
             };
             let _ = handle_tx.send(Ok(runtime.handle().clone()));
             let _ = runtime.block_on(shutdown_rx);
-            // Do not wait for blocking tasks, because a DNS lookup cannot be cancelled.
+            // Do not wait for blocking tasks, because a DNS lookup cannot be canceled.
             runtime.shutdown_background();
             drop(exited_tx);
         })?;

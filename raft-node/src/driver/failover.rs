@@ -39,7 +39,7 @@ const POSTPONE_TICKS: u32 = 2;
 /// Number of election timeouts that a deposed leader can take to step down.
 const OVERLAP_TIMEOUTS: usize = 2;
 /// Maximum interval between two suspicions while refusals continue, in election timeouts.
-const BACKOFF_TIMEOUTS_MAX: u32 = 32;
+const MAX_BACKOFF_TIMEOUTS: u32 = 32;
 /// Number of election timeouts without a refusal from a leader after which the backoff is reset.
 const BACKOFF_RESET_TIMEOUTS: u32 = 2;
 
@@ -246,7 +246,7 @@ impl Backoff {
         }
         self.suspected_at = now;
         self.interval =
-            (self.interval * 2).clamp(cx.config.tick / 2, timeout * BACKOFF_TIMEOUTS_MAX);
+            (self.interval * 2).clamp(cx.config.tick / 2, timeout * MAX_BACKOFF_TIMEOUTS);
         true
     }
 }

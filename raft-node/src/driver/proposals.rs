@@ -11,10 +11,10 @@ use crate::messages::{Proposal, Requester};
 
 /// Maximum number of forwarded proposals to track, which matches the default limit on pending proposals. If it is
 /// exceeded, the loss of the oldest ones is only detected by their timeout.
-const FORWARDED_MAX: usize = 100_000;
+const MAX_FORWARDED: usize = 100_000;
 
 /// Maximum total size of the entries in one message to raft.
-pub(crate) const MESSAGE_BYTES_MAX: usize = 1 << 20;
+pub(crate) const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
 /// Proposals that wait for raft. As in etcd, they wait for a leader if there is none, and fail after a timeout. The
 /// budget for proposals bounds them.
@@ -32,7 +32,7 @@ impl ProposalQueue {
         self.queue.is_empty()
     }
 
-    /// Takes proposals of at most [`MESSAGE_BYTES_MAX`] bytes together, but at least one. A configuration change is
+    /// Takes proposals of at most [`MAX_MESSAGE_BYTES`] bytes together, but at least one. A configuration change is
     /// taken alone, because whether raft accepts it depends on the entries before it.
     pub(super) fn take_message(&mut self) -> Vec<Proposal> {
         let mut bytes = 0;
@@ -40,7 +40,7 @@ impl ProposalQueue {
         while let Some((_, next)) = self.queue.front() {
             let is_conf_change = next.kind == EntryType::ConfChange;
             bytes += next.data.len();
-            if !batch.is_empty() && (is_conf_change || bytes > MESSAGE_BYTES_MAX) {
+            if !batch.is_empty() && (is_conf_change || bytes > MAX_MESSAGE_BYTES) {
                 break;
             }
             batch.extend(self.queue.pop_front().map(|(_, proposal)| proposal));
@@ -195,7 +195,7 @@ impl ForwardedProposals {
 }
 
 fn drop_oldest(proposals: &mut VecDeque<ForwardedProposal>) {
-    proposals.drain(..proposals.len().saturating_sub(FORWARDED_MAX));
+    proposals.drain(..proposals.len().saturating_sub(MAX_FORWARDED));
 }
 
 #[cfg(test)]
@@ -230,11 +230,11 @@ mod tests {
         queue.add(
             Duration::ZERO,
             vec![
-                normal_proposal(1, MESSAGE_BYTES_MAX),
+                normal_proposal(1, MAX_MESSAGE_BYTES),
                 normal_proposal(2, 1),
                 normal_proposal(3, 1),
                 change,
-                normal_proposal(5, MESSAGE_BYTES_MAX * 2),
+                normal_proposal(5, MAX_MESSAGE_BYTES * 2),
             ],
         );
         assert_eq!(ids(&queue.take_message()), [1]);
@@ -270,11 +270,11 @@ mod tests {
     #[test]
     fn forwarded_proposals_are_bounded() {
         let mut forwarded = ForwardedProposals::default();
-        for id in 0..=FORWARDED_MAX as u64 {
+        for id in 0..=MAX_FORWARDED as u64 {
             forwarded.add(Duration::ZERO, 4, true, &[requester(id)]);
         }
         let lost = forwarded.take_lost_before(5);
-        assert_eq!((lost.len(), lost[0].id), (FORWARDED_MAX, 1));
+        assert_eq!((lost.len(), lost[0].id), (MAX_FORWARDED, 1));
     }
 
     #[test]

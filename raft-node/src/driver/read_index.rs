@@ -17,12 +17,12 @@ use super::context::Context;
 use crate::{ReadError, conf_change};
 
 /// Maximum number of outstanding requests. Further readers wait for the next request.
-const REQUESTS_MAX: usize = 2;
+const MAX_REQUESTS: usize = 2;
 /// A second request is sent only after the first has waited this long. Each request costs up to six messages, and on a
 /// fast network a second one saves no time.
 const OVERLAP_DELAY: Duration = Duration::from_millis(10);
 /// Maximum number of contexts that a retried request remembers. A response to an older one is ignored.
-const CONTEXTS_MAX: usize = 8;
+const MAX_CONTEXTS: usize = 8;
 /// Maximum number of other members' requests that a leader queues. Further ones are dropped, and their senders retry.
 const MAX_REMOTE_READS: usize = 1024;
 
@@ -167,7 +167,7 @@ impl ReadIndex {
         let counter = self.counter;
         if let Some(request) = to_retry {
             request.sent_at = now;
-            if request.counters.len() == CONTEXTS_MAX {
+            if request.counters.len() == MAX_CONTEXTS {
                 request.counters.remove(0);
             }
             request.counters.push(counter);
@@ -245,7 +245,7 @@ impl ReadIndex {
 
     fn may_send_request(&self, now: Duration) -> bool {
         let is_slow = |last: &Request| now.saturating_sub(last.sent_at) >= OVERLAP_DELAY;
-        self.requests.len() < REQUESTS_MAX && self.requests.back().is_none_or(is_slow)
+        self.requests.len() < MAX_REQUESTS && self.requests.back().is_none_or(is_slow)
     }
 
     fn mark_for_retry(&mut self, predicate: impl Fn(&Request) -> bool) -> usize {

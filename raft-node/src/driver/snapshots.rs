@@ -29,7 +29,7 @@ pub(crate) const ALL_APPLIED: u64 = u64::MAX;
 const PURGE_DELAY: Duration = Duration::from_secs(30);
 
 /// Maximum number of local snapshots in progress, so that they do not pile up on a slow disk.
-const UNSAVED_MAX: usize = 3;
+const MAX_UNSAVED: usize = 3;
 
 /// On a full disk, a snapshot is taken after this many bytes of entries, so that the log can remove them.
 const DISK_FULL_SNAPSHOT_BYTES: u64 = 4 << 20;
@@ -172,7 +172,7 @@ impl Snapshots {
             || (forced_index > requested_index && available >= forced_index)
             || (entry_count > 0 && self.applied_bytes > cx.config.snapshot_bytes);
         if is_snapshot_due
-            && self.unsaved_count < UNSAVED_MAX
+            && self.unsaved_count < MAX_UNSAVED
             && !membership.is_installing_snapshot()
         {
             self.unsaved_count += 1;

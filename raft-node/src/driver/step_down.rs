@@ -30,7 +30,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// A leader counts as working if it still commits after this many request timeouts.
 const WORKING_TIMEOUTS: u32 = 8;
 /// Maximum number of times that a blocked leader doubles its wait. With the default timeouts, it then waits four minutes.
-const DOUBLINGS_MAX: u32 = 5;
+const MAX_DOUBLINGS: u32 = 5;
 /// The throughput of a 1 Mbit/s link, which all followers may have to share.
 const SLOWEST_LINK_BYTES_PER_SECOND: u64 = 100_000;
 
@@ -68,7 +68,7 @@ impl StepDown {
         let age = now - self.term.1;
         let timeout = cx.config.request_timeout;
         if cx.is_following() && mem::take(&mut self.has_forced_election) {
-            self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
+            self.doublings = MAX_DOUBLINGS.min(self.doublings + 1);
         }
         let committed = cx.log().committed;
         if mem::replace(&mut self.committed, committed) < committed

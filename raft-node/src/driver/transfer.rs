@@ -14,7 +14,7 @@
 //! * A held proposal is released at most once. Those without a fence are released in the order of arrival.
 //! * No proposal waits for raft for more than one election timeout. One request timeout after the last announcement,
 //!   none waits for its fence to be lifted.
-//! * The held proposals never exceed [`HELD_BYTES_MAX`].
+//! * The held proposals never exceed [`MAX_HELD_BYTES`].
 //! * An announcement delays a transfer by at most [`ANNOUNCE_HEARTBEATS`] heartbeat intervals, and by at most half an
 //!   election timeout.
 
@@ -34,7 +34,7 @@ use crate::admit::DropReason;
 /// How long to wait for the responses to an announcement. A heartbeat interval is meant to cover a round trip.
 const ANNOUNCE_HEARTBEATS: usize = 3;
 /// Maximum total size of the held proposals. They are forwarded together, so they should fit into the transport's queue.
-const HELD_BYTES_MAX: usize = 16 << 20;
+const MAX_HELD_BYTES: usize = 16 << 20;
 
 /// The old leader's side of a transfer.
 #[derive(Default)]
@@ -203,7 +203,7 @@ impl Transfer {
             return Some(proposal);
         }
         let bytes = self.held_bytes + footprint(&proposal);
-        if bytes > HELD_BYTES_MAX || (is_fenced_out && self.ticks >= self.fenced_until) {
+        if bytes > MAX_HELD_BYTES || (is_fenced_out && self.ticks >= self.fenced_until) {
             cx.metrics.message_dropped(DropReason::ProposalDropped);
             return None;
         }

@@ -52,7 +52,7 @@ where
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cancelled_reads_release_their_budget() {
+async fn canceled_reads_release_their_budget() {
     let dir = tempfile::tempdir().expect("a directory");
     let node = start_isolated(dir.path(), |config| config.reads_max = 2);
     {
@@ -78,12 +78,12 @@ async fn cancelled_reads_release_their_budget() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stop_waits_for_the_log_to_close_even_after_a_cancelled_stop() {
+async fn stop_waits_for_the_log_to_close_even_after_a_canceled_stop() {
     for _ in 0..10 {
         let dir = tempfile::tempdir().expect("a directory");
         let node = start_isolated(dir.path(), |_| {});
         {
-            // The first call to `stop` is cancelled while in progress.
+            // The first call to `stop` is canceled while in progress.
             let mut first = pin!(node.stop());
             tokio::select! {
                 biased;
@@ -126,7 +126,7 @@ async fn the_number_of_pending_proposals_is_bounded() {
         }
         assert_eq!(propose(3).await, Err(ProposeError::TooManyRequests));
     }
-    // The second proposal was cancelled.
+    // The second proposal was canceled.
     let mut fourth = pin!(propose(4));
     tokio::select! {
         biased;

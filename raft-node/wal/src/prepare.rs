@@ -24,16 +24,16 @@ use super::{Prepare, WalError, zero_fill::ZeroStep};
 use crate::disk::{Disk, DiskContext, DiskError, DiskFile, ZERO_STEP_BYTES, is_full, zero_fill};
 
 /// Minimum pause between two zero-fill steps. At this pace, filling 64 MB takes at least 0.7 s.
-const STEP_DELAY_MIN: Duration = Duration::from_millis(10);
+const MIN_STEP_DELAY: Duration = Duration::from_millis(10);
 /// After each zero-fill step, the thread pauses for this multiple of the time that the step took.
 const STEP_DELAY_FACTOR: u32 = 4;
 
 /// Minimum segment size when segments are shrunk because the disk is nearly full.
-const SEGMENT_BYTES_MIN: u64 = 1 << 20;
+const MIN_SEGMENT_BYTES: u64 = 1 << 20;
 
 /// Capacity of the background thread's job queue. The caller blocks when the queue is full. One job is queued whenever
 /// a segment is started or released segments are removed.
-const JOBS_MAX: usize = 64;
+const MAX_JOBS: usize = 64;
 
 /// A preallocated segment file that does not have its final name yet. It reads as all zeros.
 #[derive(Debug)]
@@ -87,7 +87,7 @@ fn reserve(file: &dyn DiskFile, size: u64) -> io::Result<u64> {
     let mut reserved = size;
     while let Err(error) = file.allocate(reserved) {
         reserved /= 2;
-        if !is_full(&error) || reserved < 2 * SEGMENT_BYTES_MIN {
+        if !is_full(&error) || reserved < 2 * MIN_SEGMENT_BYTES {
             return Err(error);
         }
         // Free any space that was allocated before the error.
@@ -181,7 +181,7 @@ impl Preparer {
         });
         let mut thread = None;
         if prepare == Prepare::Background {
-            let (jobs, queue) = sync_channel(JOBS_MAX);
+            let (jobs, queue) = sync_channel(MAX_JOBS);
             let thread_shared = shared.clone();
             let handle = thread::Builder::new()
                 .name("wal-prepare".into())
@@ -280,7 +280,7 @@ impl Shared {
             }
             let start = Instant::now();
             if next_step_at.is_none() && self.step(&mut step) {
-                let delay = STEP_DELAY_MIN.max(start.elapsed() * STEP_DELAY_FACTOR);
+                let delay = MIN_STEP_DELAY.max(start.elapsed() * STEP_DELAY_FACTOR);
                 next_step_at = Some(Instant::now() + delay);
             }
         }

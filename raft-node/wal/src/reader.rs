@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// One call scans about this many bytes at most, so that it does not hold up the thread's other work.
-const SCAN_BYTES_MAX: u64 = 16 << 20;
+const MAX_SCAN_BYTES: u64 = 16 << 20;
 
 /// Describes where a follower's log may agree with the leader's.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -247,7 +247,7 @@ impl Scan {
         if self.next.offset == 0 {
             self.read_header(&mut reader)?;
         }
-        let end = self.next.offset + SCAN_BYTES_MAX;
+        let end = self.next.offset + MAX_SCAN_BYTES;
         loop {
             self.next.offset = reader.offset();
             self.next.crc = reader.crc;

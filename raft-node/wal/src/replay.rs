@@ -134,9 +134,10 @@ fn scan_segment(
                     return Err(reader.corrupt(offset, "the segment has no header"));
                 };
                 // For earlier segments, the CRC in the next segment's header shows whether they are complete.
-                let end = match is_last {
-                    true => torn_tail::find_data_end(segment, reader.marks, offset)?,
-                    false => offset,
+                let end = if is_last {
+                    torn_tail::find_data_end(segment, reader.marks, offset)?
+                } else {
+                    offset
                 };
                 let torn =
                     torn.or((end > offset).then_some("a record is zeroed or was never written"));

@@ -33,7 +33,7 @@ pub(crate) const SECTOR_BYTES: usize = 512;
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// Maximum size of the fields that precede a record's data.
-const PREFIX_BYTES_MAX: usize = 32;
+const MAX_PREFIX_BYTES: usize = 32;
 
 /// A segment file name, `%016x-%016x.wal`: the sequence number, and the index of the next entry when the segment was
 /// created.
@@ -343,7 +343,7 @@ impl<'a> SegmentReader<'a> {
         if !self.fill(LENGTH_BYTES + peek_len)? {
             return self.torn("the file became shorter while it was read");
         }
-        let head = &self.window[LENGTH_BYTES..LENGTH_BYTES + peek_len.min(PREFIX_BYTES_MAX)];
+        let head = &self.window[LENGTH_BYTES..LENGTH_BYTES + peek_len.min(MAX_PREFIX_BYTES)];
         let declared_len = frame::record_len(head);
         if declared_len == Ok(record) || declared_len == Err(RecordLenError::Truncated) {
             return self.torn(REASON);
@@ -389,7 +389,7 @@ impl<'a> SegmentReader<'a> {
     /// (`window`). Returns `None` if those fields are invalid or the file is too short.
     fn load_record(&mut self) -> Result<Option<usize>, WalError> {
         let remaining = self.size - self.offset - LENGTH_BYTES as u64;
-        let peek_len = remaining.min(PREFIX_BYTES_MAX as u64) as usize;
+        let peek_len = remaining.min(MAX_PREFIX_BYTES as u64) as usize;
         if !self.fill(LENGTH_BYTES + peek_len)? {
             return Ok(None);
         }

@@ -156,7 +156,7 @@ impl Wal {
             offset: position.offset,
             capacity,
             zeroed_to: 0,
-            zero_step: ZeroStep::with_max(space::FILL_BYTES_MAX),
+            zero_step: ZeroStep::with_max(space::MAX_FILL_BYTES),
             sync_sizes: SyncSizes::default(),
             has_new_zeros: false,
             second_half_bytes: 0,

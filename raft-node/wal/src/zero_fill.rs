@@ -7,7 +7,7 @@
 use std::{mem, time::Duration};
 
 const INITIAL_STEP_BYTES: u64 = 64 << 10;
-const STEP_BYTES_MIN: u64 = 16 << 10;
+const MIN_STEP_BYTES: u64 = 16 << 10;
 
 /// The step size doubles if a sync is faster than this.
 const FAST_SYNC: Duration = Duration::from_millis(4);
@@ -69,7 +69,7 @@ impl ZeroStep {
         if elapsed < FAST_SYNC {
             self.bytes = (self.bytes * 2).min(self.bytes_max);
         } else if elapsed > SLOW_SYNC {
-            self.bytes = (self.bytes / 2).max(STEP_BYTES_MIN);
+            self.bytes = (self.bytes / 2).max(MIN_STEP_BYTES);
         }
     }
 }
@@ -81,7 +81,7 @@ mod tests {
     #[test]
     fn the_zero_fill_step_size_adapts_to_the_disk_speed() {
         let mut step = ZeroStep::with_max(1 << 20);
-        for (bytes_per_second, expected) in [(1e9, 1 << 20), (5e6, 64 << 10), (1e5, STEP_BYTES_MIN)]
+        for (bytes_per_second, expected) in [(1e9, 1 << 20), (5e6, 64 << 10), (1e5, MIN_STEP_BYTES)]
         {
             for _ in 0..10 {
                 let seconds = step.bytes() as f64 / bytes_per_second;

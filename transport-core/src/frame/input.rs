@@ -9,7 +9,7 @@ use super::FrameError;
 use crate::raftpb::{self, Entry, Message};
 
 /// Initial size of the buffer for an element that spans chunks.
-const PARTIAL_BYTES_MIN: usize = 512;
+const MIN_PARTIAL_BYTES: usize = 512;
 
 /// Buffered input. An element contained in a single chunk is read in place. One that spans chunks is copied into a
 /// buffer that grows as bytes arrive, regardless of the declared length.
@@ -160,7 +160,7 @@ impl Input {
     fn reserve(&mut self, additional: usize, element_len: usize) {
         let length = self.partial.len();
         if self.partial.capacity() - length < additional {
-            let new_capacity = (2 * length).max(PARTIAL_BYTES_MIN).min(element_len);
+            let new_capacity = (2 * length).max(MIN_PARTIAL_BYTES).min(element_len);
             self.partial
                 .reserve(new_capacity.max(length + additional) - length);
         }
@@ -220,7 +220,7 @@ mod tests {
         let mut input = Input::default();
         input.feed(Bytes::from_static(b"ab"));
         assert!(input.take(1 << 40).is_none());
-        assert!(input.partial.capacity() <= PARTIAL_BYTES_MIN);
+        assert!(input.partial.capacity() <= MIN_PARTIAL_BYTES);
         let rest: Vec<Bytes> = input.into_rest().collect();
         assert_eq!(rest.concat(), b"ab");
     }

@@ -21,7 +21,7 @@ pub const RAFT_TO_HEADER: HeaderName = HeaderName::from_static("x-raft-to");
 pub const PEER_URLS_HEADER: HeaderName = HeaderName::from_static("x-peerurls");
 
 /// Maximum number of peer URLs read from one request; the rest are ignored. Real members have only a few.
-const PEER_URLS_MAX: usize = 32;
+const MAX_PEER_URLS: usize = 32;
 
 /// The version assumed for a sender that does not announce one.
 const UNVERSIONED: Version = Version::new(2, 0, 0);
@@ -142,7 +142,7 @@ impl<'a> Headers<'a> {
     pub fn peer_urls(self) -> Vec<String> {
         let text = self.text(&PEER_URLS_HEADER).unwrap_or_default();
         let urls = text.split(',').filter(|url| !url.is_empty());
-        urls.take(PEER_URLS_MAX).map(str::to_owned).collect()
+        urls.take(MAX_PEER_URLS).map(str::to_owned).collect()
     }
 
     fn version(self, name: &HeaderName) -> Result<Version, VersionError> {

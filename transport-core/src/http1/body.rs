@@ -244,9 +244,10 @@ impl BodyReader {
     /// Counts a byte of an extension or trailer against the size limit.
     fn ignore(&mut self, next_part: BodyPart) -> Result<BodyPart, HttpError> {
         self.ignored_bytes += 1;
-        match self.ignored_bytes <= HEAD_BYTES_MAX {
-            true => Ok(next_part),
-            false => Err(HttpError::ChunkLines),
+        if self.ignored_bytes <= HEAD_BYTES_MAX {
+            Ok(next_part)
+        } else {
+            Err(HttpError::ChunkLines)
         }
     }
 }

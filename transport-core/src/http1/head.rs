@@ -136,9 +136,10 @@ fn body_length(
         let last = codings.as_bytes().rsplit(|byte| *byte == b',').next();
         let chunked = last.is_some_and(|last| last.trim_ascii().eq_ignore_ascii_case(b"chunked"));
         // Transfer codings other than `chunked` are not supported.
-        return match chunked && supports_chunked {
-            true => Ok(BodyLength::Chunked),
-            false => Err(HttpError::Length),
+        return if chunked && supports_chunked {
+            Ok(BodyLength::Chunked)
+        } else {
+            Err(HttpError::Length)
         };
     }
     let mut lengths = headers.get_all(header::CONTENT_LENGTH).iter();

@@ -107,9 +107,10 @@ pub(super) fn common_fields(wrapped: &Message) -> Result<Message, DecodeError> {
     // The transport has validated only the wrapper's type, sender and recipient, so the inner message must match the
     // wrapper.
     let header = |m: &Message| (m.msg_type, m.to, m.from, m.term);
-    match header(&wrap(&etcd_fields, Bytes::new())) == header(wrapped) {
-        true => Ok(etcd_fields),
-        false => Err(DecodeError::WrappedMismatch),
+    if header(&wrap(&etcd_fields, Bytes::new())) == header(wrapped) {
+        Ok(etcd_fields)
+    } else {
+        Err(DecodeError::WrappedMismatch)
     }
 }
 

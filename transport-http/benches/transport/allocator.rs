@@ -16,14 +16,14 @@ pub(crate) struct CountingAllocator;
 struct ThreadCounter(AtomicU64);
 
 /// Beyond this many threads, some share a counter and may lose counts.
-const THREADS_MAX: usize = 512;
+const MAX_THREADS: usize = 512;
 
-static COUNTS: [ThreadCounter; THREADS_MAX] =
-    [const { ThreadCounter(AtomicU64::new(0)) }; THREADS_MAX];
+static COUNTS: [ThreadCounter; MAX_THREADS] =
+    [const { ThreadCounter(AtomicU64::new(0)) }; MAX_THREADS];
 static THREADS: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
-    static THREAD_COUNTER: &'static ThreadCounter = &COUNTS[THREADS.fetch_add(1, Relaxed) % THREADS_MAX];
+    static THREAD_COUNTER: &'static ThreadCounter = &COUNTS[THREADS.fetch_add(1, Relaxed) % MAX_THREADS];
 }
 
 fn count_allocation() {

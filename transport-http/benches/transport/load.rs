@@ -18,7 +18,7 @@ use tokio::{sync::Notify, time::timeout};
 use crate::allocator::allocations;
 
 /// Maximum number of messages per call to `send`.
-pub(crate) const BATCH_MAX: u64 = 64;
+pub(crate) const MAX_BATCH: u64 = 64;
 /// A run without progress for this long has failed.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -142,7 +142,7 @@ async fn fill_window<C: BenchTransport>(transport: &C, window: u64, deadline: In
         }
         let mut available = window - load.in_flight();
         while available > 0 {
-            let batch = available.min(BATCH_MAX);
+            let batch = available.min(MAX_BATCH);
             available -= batch;
             batches += 1;
             load.sent.fetch_add(batch, SeqCst);

@@ -20,7 +20,7 @@ use transport_core::frame::MsgAppEncoder;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::load::{BATCH_MAX, BenchTransport, Load};
+use crate::load::{BenchTransport, Load, MAX_BATCH};
 
 /// Size of a write, and of the read buffer.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -132,7 +132,7 @@ impl BenchTransport for Tcp {
             }
         }
         self.shared.frame_bytes.store(frame.len(), SeqCst);
-        *self.shared.frames.lock() = frame.repeat(BATCH_MAX as usize).into();
+        *self.shared.frames.lock() = frame.repeat(MAX_BATCH as usize).into();
     }
 
     async fn send(&self, messages: u64) {

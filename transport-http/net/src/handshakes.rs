@@ -30,7 +30,7 @@ const ALERTED_CAUSES: [HandshakeCause; 4] = [
 pub enum Side {
     /// This member accepted a peer's connection.
     Accept,
-    /// This member dialled a peer.
+    /// This member dialed a peer.
     Dial,
     /// This member accepted a client's connection.
     Client,
@@ -118,9 +118,9 @@ impl HandshakeFailures {
         }
     }
 
-    /// Records a failed TLS handshake with a peer that this member dialled.
+    /// Records a failed TLS handshake with a peer that this member dialed.
     #[doc(hidden)]
-    pub fn dialled(&self, url: &dyn fmt::Display, error: &HandshakeError) {
+    pub fn dialed(&self, url: &dyn fmt::Display, error: &HandshakeError) {
         if let Some(suppressed) = self.record(error.cause) {
             tracing::warn!(
                 url = %url,

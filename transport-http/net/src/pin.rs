@@ -2,7 +2,7 @@
 //! DNS lookup.
 //!
 //! Invariant: an address is pinned only while its [`AddressPin`] exists, and only for the host and port that were
-//! dialled. An address that outlived its stream could belong to another cluster by then.
+//! dialed. An address that outlived its stream could belong to another cluster by then.
 
 use std::{
     cell::RefCell,

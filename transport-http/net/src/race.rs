@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 /// Maximum number of attempts per dial. Further addresses and URLs are not tried, so that a long URL list in a request
 /// header cannot open hundreds of sockets.
-const ATTEMPTS_MAX: usize = 8;
+const MAX_ATTEMPTS: usize = 8;
 /// How long an attempt runs before the next one starts (RFC 8305, section 5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
@@ -22,7 +22,7 @@ pub async fn race<T, E, F>(attempts: Vec<F>) -> Option<Result<T, E>>
 where
     F: Future<Output = Result<T, E>>,
 {
-    let mut waiting = attempts.into_iter().take(ATTEMPTS_MAX);
+    let mut waiting = attempts.into_iter().take(MAX_ATTEMPTS);
     let mut running: Vec<Pin<Box<F>>> = Vec::new();
     let mut first_error = None;
     let mut timer = pin!(sleep(ATTEMPT_DELAY));

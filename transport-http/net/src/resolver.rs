@@ -1,6 +1,6 @@
 //! Host name resolution with a short-lived cache.
 //!
-//! Invariant: at most one thread per host runs a lookup, and at most [`HOSTS_MAX`] hosts are cached.
+//! Invariant: at most one thread per host runs a lookup, and at most [`MAX_HOSTS`] hosts are cached.
 
 use std::{
     collections::HashMap,
@@ -24,7 +24,7 @@ use crate::lookup::lookup_host;
 const CACHE_TTL: Duration = Duration::from_secs(1);
 /// Maximum number of cached hosts. When the cache is full of pending lookups, a dial to a new host fails. A cluster has
 /// only a handful of hosts, so the limit can only be reached through URLs that senders supply in request headers.
-const HOSTS_MAX: usize = 256;
+const MAX_HOSTS: usize = 256;
 
 /// Asks the system for the addresses of a host. Blocks. The result has socket addresses with port 0, because an
 /// [`IpAddr`] cannot hold the zone of a link-local IPv6 address.
@@ -36,7 +36,7 @@ type Lookup = Shared<BoxFuture<'static, LookupOutcome>>;
 /// A lookup's completion time and result.
 type LookupOutcome = (Instant, Result<Arc<[SocketAddr]>, Arc<io::Error>>);
 
-/// Resolves hosts with the system resolver, which blocks a thread and cannot be cancelled. If a dial gives up, its
+/// Resolves hosts with the system resolver, which blocks a thread and cannot be canceled. If a dial gives up, its
 /// lookup keeps running, and the next dial to that host reuses it.
 pub struct Resolver {
     hosts: Mutex<HashMap<String, Lookup>>,
@@ -108,10 +108,10 @@ impl Resolver {
         if let Some(lookup) = hosts.get(host).filter(|lookup| !is_expired(lookup)) {
             return Ok(lookup.clone());
         }
-        if hosts.len() >= HOSTS_MAX {
+        if hosts.len() >= MAX_HOSTS {
             hosts.retain(|_, lookup| lookup.peek().is_none());
         }
-        if hosts.len() >= HOSTS_MAX {
+        if hosts.len() >= MAX_HOSTS {
             return Err(io::Error::other("too many hosts are being looked up"));
         }
         let lookup_fn = Arc::clone(&self.lookup_fn);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn cancelled_dials_share_one_lookup() {
+    async fn canceled_dials_share_one_lookup() {
         let lookups = Arc::new(AtomicUsize::new(0));
         let (response_tx, response_rx) = mpsc::channel();
         let response_rx = Mutex::new(response_rx);
@@ -208,10 +208,10 @@ mod tests {
         });
         assert_eq!(*resolver.resolve("::1").await.unwrap(), [ip("::1")]);
         assert!(resolver.hosts.lock().is_empty());
-        for number in 0..HOSTS_MAX + 10 {
+        for number in 0..MAX_HOSTS + 10 {
             resolver.resolve(&format!("h{number}")).await.unwrap_err();
         }
-        assert!(resolver.hosts.lock().len() <= HOSTS_MAX);
+        assert!(resolver.hosts.lock().len() <= MAX_HOSTS);
         assert!(resolver.resolve("known").await.is_ok());
     }
 

@@ -6,15 +6,15 @@ use std::{
 };
 
 /// Maximum size of a file. Hosts files that serve as block lists reach tens of megabytes.
-const FILE_BYTES_MAX: u64 = 128 << 20;
+const MAX_FILE_BYTES: u64 = 128 << 20;
 
 /// Reads a file, replacing invalid UTF-8. A file that is missing or off limits to this process counts as empty. Blocks.
 pub(crate) fn read(path: &str) -> io::Result<String> {
     let mut bytes = Vec::new();
     let result =
-        File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
+        File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut bytes));
     let error = match result {
-        Ok(length) if length as u64 == FILE_BYTES_MAX => ErrorKind::FileTooLarge.into(),
+        Ok(length) if length as u64 == MAX_FILE_BYTES => ErrorKind::FileTooLarge.into(),
         Ok(_) => return Ok(String::from_utf8_lossy(&bytes).into_owned()),
         Err(error) => error,
     };

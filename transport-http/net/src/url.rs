@@ -80,7 +80,7 @@ impl PeerUrl {
         }
     }
 
-    /// Parses a list of URLs and sorts it lexicographically, as etcd does. The first URL is dialled first.
+    /// Parses a list of URLs and sorts it lexicographically, as etcd does. The first URL is dialed first.
     pub fn parse_list<S: AsRef<str>>(texts: &[S]) -> Result<Vec<PeerUrl>, UrlError> {
         let mut urls = texts
             .iter()
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_zone_is_dialled_but_is_not_part_of_the_certificate_name() {
+    fn a_zone_is_dialed_but_is_not_part_of_the_certificate_name() {
         let url = PeerUrl::parse("https://[fe80::1%25eth0.7]:2380").unwrap();
         assert_eq!(url.host(), "fe80::1");
         assert_eq!(url.to_plain().host_with_zone(), "fe80::1%eth0.7");

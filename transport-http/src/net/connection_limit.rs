@@ -26,7 +26,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const ABANDONED_AFTER: Duration = Duration::from_secs(30);
 /// How long a delivery may take on a probe port that is at its connection limit. A probe waits this long for each full
 /// set of slow clients ahead of it.
-const PROBE_PORT_DELIVERY_MAX: Duration = Duration::from_secs(2);
+const MAX_PROBE_PORT_DELIVERY: Duration = Duration::from_secs(2);
 
 /// Reports whether a connection's responses have reached its client.
 pub trait Delivery: Send + Sync {
@@ -263,7 +263,7 @@ impl LimitState {
         let Some(Undelivered { age, stalled_for }) = undelivered else {
             return DeliveryState::Done;
         };
-        if stalled_for >= ABANDONED_AFTER || (self.is_for_probes && age >= PROBE_PORT_DELIVERY_MAX)
+        if stalled_for >= ABANDONED_AFTER || (self.is_for_probes && age >= MAX_PROBE_PORT_DELIVERY)
         {
             DeliveryState::Overdue
         } else {
@@ -486,7 +486,7 @@ mod tests {
         limit.evict_one();
         assert!(!slow_clients.iter().any(|(permit, _)| is_evicted(permit)));
 
-        tokio::time::sleep(PROBE_PORT_DELIVERY_MAX).await;
+        tokio::time::sleep(MAX_PROBE_PORT_DELIVERY).await;
         let mut request = Some(request);
         let mut probes = Vec::new();
         for remaining in (0..4).rev() {
@@ -500,7 +500,7 @@ mod tests {
         assert!(!probes.iter().any(is_evicted));
         assert!(limit.0.interruptible.lock().is_empty());
 
-        tokio::time::sleep(PROBE_PORT_DELIVERY_MAX).await;
+        tokio::time::sleep(MAX_PROBE_PORT_DELIVERY).await;
         limit.evict_one();
         assert!(is_evicted(&probes[0]));
     }

@@ -34,11 +34,11 @@ use crate::error::{ClientError, ClosedAfterHandshake};
 
 /// Maximum size in bytes of the response to a stream, message or snapshot request. A larger response fails the request.
 /// Error messages are typically a few dozen bytes.
-pub(crate) const RESPONSE_BYTES_MAX: usize = 64 << 10;
+pub(crate) const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
 /// How long a server may take to reject a client certificate. The server may first need to look up the certificate's
 /// names in DNS.
-const CERT_REJECTION_DELAY_MAX: Duration = Duration::from_secs(5);
+const MAX_CERT_REJECTION_DELAY: Duration = Duration::from_secs(5);
 
 type RequestBody = UnsyncBoxBody<Bytes, !>;
 
@@ -179,7 +179,7 @@ impl HttpConnection {
     /// Converts hyper's error for a request that received no response into a `ClientError`.
     fn no_response_error(&self, error: hyper::Error) -> ClientError {
         let error = classify_error(&self.url, error, false);
-        let is_new = self.body.is_none() && self.opened_at.elapsed() < CERT_REJECTION_DELAY_MAX;
+        let is_new = self.body.is_none() && self.opened_at.elapsed() < MAX_CERT_REJECTION_DELAY;
         let may_be_rejected = is_connection_closed(&error) && is_new && self.url.is_https();
         match error {
             ClientError::Broken { url, source } if may_be_rejected => {

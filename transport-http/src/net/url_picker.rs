@@ -1,4 +1,4 @@
-//! Picks the URL by which a peer is dialled (etcd: rafthttp/urlpick.go).
+//! Picks the URL by which a peer is dialed (etcd: rafthttp/urlpick.go).
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -82,7 +82,7 @@ pub(crate) trait UrlOrder: Send + Sync {
 }
 
 /// Maximum number of URLs in [`FailedUrls`].
-const FAILED_URLS_MAX: usize = 32;
+const MAX_FAILED_URLS: usize = 32;
 
 /// The order for a client without a transport, as during startup: the URL that failed most recently comes last.
 #[derive(Default)]
@@ -97,7 +97,7 @@ impl UrlOrder for FailedUrls {
     fn record_failure(&self, url: &PeerUrl) {
         let mut urls = self.0.lock();
         urls.retain(|known| known != url);
-        if urls.len() == FAILED_URLS_MAX {
+        if urls.len() == MAX_FAILED_URLS {
             urls.pop_front();
         }
         urls.push_back(url.clone());

@@ -8,7 +8,7 @@ use transport_core::MemberId;
 
 /// Maximum number of events buffered in one [`LinkEvents`]. On overflow, the oldest are replaced by one
 /// [`LinkEvent::Missed`].
-pub(crate) const LINK_EVENTS_MAX: usize = 256;
+pub(crate) const MAX_LINK_EVENTS: usize = 256;
 
 /// A change in the state of the link to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -13,7 +13,7 @@ use transport_core::MemberId;
 
 /// Limits metric cardinality for remotes that are learned from request headers. Over the transport's lifetime, at most
 /// this many get their own series. Further remotes share the label value `other`.
-const DISCOVERED_REMOTES_MAX: usize = 1024;
+const MAX_DISCOVERED_REMOTES: usize = 1024;
 const OTHER: &str = "other";
 /// The labels that hold a peer's ID.
 const LABELS: [&str; 3] = ["Remote", "To", "From"];
@@ -66,7 +66,7 @@ impl StaleSeries {
     pub(crate) fn register_bounded(&self, id: MemberId) -> RemoteLabel {
         let mut series = self.0.lock();
         let is_known = series.discovered.contains(&id.0);
-        let has_own_label = is_known || series.discovered.len() < DISCOVERED_REMOTES_MAX;
+        let has_own_label = is_known || series.discovered.len() < MAX_DISCOVERED_REMOTES;
         if has_own_label {
             series.discovered.insert(id.0);
         }
@@ -158,7 +158,7 @@ mod tests {
     #[test]
     fn discovered_remotes_beyond_the_limit_share_a_label() {
         let series = StaleSeries::default();
-        for id in 1..=DISCOVERED_REMOTES_MAX as u64 {
+        for id in 1..=MAX_DISCOVERED_REMOTES as u64 {
             assert_eq!(
                 series.register_bounded(MemberId(id)).as_str(),
                 format!("{id:x}")

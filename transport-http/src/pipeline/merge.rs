@@ -12,7 +12,7 @@ use crate::queue::encoded_message::EncodedMessage;
 
 /// Maximum size of a merged message, in bytes. This matches etcd's maximum message size and nginx's default request
 /// body limit. Remaining appends go in the next POST.
-pub(super) const MERGED_BYTES_MAX: usize = 1 << 20;
+pub(super) const MAX_MERGED_BYTES: usize = 1 << 20;
 
 /// The body of one POST.
 pub(super) struct MergedBody {
@@ -35,7 +35,7 @@ pub(super) fn encode(
     while let Some(mut next) = rest.next_if(|next| {
         is_from_same_log(first.as_ref(), next.as_ref())
             && next.as_ref().index == prev_index
-            && body.len() + next.encoded_len() <= MERGED_BYTES_MAX
+            && body.len() + next.encoded_len() <= MAX_MERGED_BYTES
     }) {
         prev_index = last_index(&next);
         messages += 1;

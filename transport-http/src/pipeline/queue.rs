@@ -12,7 +12,7 @@ use transport_core::{
     raftpb::MessageType,
 };
 
-use super::merge::MERGED_BYTES_MAX;
+use super::merge::MAX_MERGED_BYTES;
 use crate::{
     config::TransportConfig,
     observe::metrics::{DroppedMessages, QueueMetrics},
@@ -20,12 +20,12 @@ use crate::{
 };
 
 /// Maximum number of concurrent POSTs per peer or remote. Further messages wait in the queue.
-const WORKERS_MAX: usize = 4;
+const MAX_WORKERS: usize = 4;
 /// Maximum number of queued messages other than proposals. Further messages are dropped, except for heartbeats.
-const MESSAGES_MAX: usize = 64;
+const MAX_MESSAGES: usize = 64;
 /// Maximum number of queued proposals. Raft never retransmits them, and a restarted member posts all of its clients'
 /// writes until the leader has redialled its streams.
-const PROPOSALS_MAX: usize = 4096;
+const MAX_PROPOSALS: usize = 4096;
 /// How long an idle worker keeps its connection while waiting for a message. A server with etcd's read timeout would
 /// close the connection soon afterwards.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -74,7 +74,7 @@ impl PipelineQueue {
     }
 
     /// Queues a message, or returns it with the reason. Calls `start_worker` if no worker is idle and there are fewer
-    /// than [`WORKERS_MAX`].
+    /// than [`MAX_WORKERS`].
     #[allow(clippy::result_large_err)] // the message is returned by move
     pub(crate) fn push(
         &self,
@@ -88,16 +88,16 @@ impl PipelineQueue {
         );
         let is_proposal = is_proposal(&message);
         let is_full = if is_proposal {
-            state.proposals >= PROPOSALS_MAX
+            state.proposals >= MAX_PROPOSALS
         } else {
-            state.messages.len() - state.proposals >= MESSAGES_MAX
+            state.messages.len() - state.proposals >= MAX_MESSAGES
         };
         if is_full && !is_heartbeat && !self.is_ordered {
             return Err(state.messages.reject(message, DropReason::BulkFull));
         }
         state.messages.push(message)?;
         state.proposals += usize::from(is_proposal);
-        let workers_max = if self.is_ordered { 1 } else { WORKERS_MAX };
+        let workers_max = if self.is_ordered { 1 } else { MAX_WORKERS };
         if state.messages.len() > state.idle_workers && state.workers < workers_max {
             state.workers += 1;
             // Called under the lock, so that a concurrent stop waits for the new task.
@@ -136,12 +136,12 @@ impl PipelineQueue {
         state.messages.clear(reason)
     }
 
-    /// Drops and returns all messages if more than [`MESSAGES_MAX`] proposals are queued. Call it when a connection
+    /// Drops and returns all messages if more than [`MAX_MESSAGES`] proposals are queued. Call it when a connection
     /// fails, so that a long backlog is not delivered after an outage, when its clients have given up.
     pub(crate) fn drop_backlog(&self) -> Vec<EncodedMessage> {
         let mut state = self.state.lock();
         let mut dropped = Vec::new();
-        if state.proposals > MESSAGES_MAX {
+        if state.proposals > MAX_MESSAGES {
             state.proposals = 0;
             state.messages.drain(usize::MAX, &mut dropped);
             self.dropped
@@ -155,7 +155,7 @@ impl PipelineQueue {
     /// case the worker must exit.
     pub(crate) async fn pop(&self, out: &mut Vec<EncodedMessage>) -> bool {
         let deadline = Instant::now() + IDLE_TIMEOUT;
-        let bytes_max = if self.is_ordered { MERGED_BYTES_MAX } else { 1 };
+        let bytes_max = if self.is_ordered { MAX_MERGED_BYTES } else { 1 };
         self.state.lock().idle_workers += 1;
         loop {
             let notified = self.notify.notified();

@@ -45,11 +45,12 @@ impl<R: Raft> Transport<R> {
         remote: SocketAddr,
     ) -> Result<Response<PeerBody>, Request<HyperBody>> {
         let rest = request.uri().path().strip_prefix(RAFT_PATH);
-        match rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/')) {
-            true => Ok(self
+        if rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/')) {
+            Ok(self
                 .handle(request.map(PeerBody::boxed), Some(remote))
-                .await),
-            false => Err(request),
+                .await)
+        } else {
+            Err(request)
         }
     }
 

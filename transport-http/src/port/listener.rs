@@ -41,10 +41,10 @@ use crate::{
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Maximum size of the request line and headers, in bytes. Larger requests are rejected with 431. A member sends a few
 /// hundred bytes plus its peer URLs.
-const REQUEST_HEAD_BYTES_MAX: usize = 16 << 10;
+const MAX_REQUEST_HEAD_BYTES: usize = 16 << 10;
 /// Maximum size of hyper's read and write buffers per connection, which is also hyper's default. A full buffer applies
 /// backpressure.
-const HTTP_BUFFER_BYTES_MAX: usize = 408 << 10;
+const MAX_HTTP_BUFFER_BYTES: usize = 408 << 10;
 /// Grace period for in-flight requests when the port closes.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 
@@ -117,7 +117,7 @@ pub async fn serve_peers<A, R, F, Fut>(
     connections.wait().await;
 }
 
-/// Serves one accepted connection until it closes or `shutdown` is cancelled. Use this if you run your own accept loop.
+/// Serves one accepted connection until it closes or `shutdown` is canceled. Use this if you run your own accept loop.
 pub async fn serve_connection<R, F, Fut>(
     io: BoxIo,
     remote: SocketAddr,
@@ -266,8 +266,8 @@ where
         let mut connection = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(config.read_timeout)
-            .max_header_size(REQUEST_HEAD_BYTES_MAX)
-            .max_buf_size(HTTP_BUFFER_BYTES_MAX)
+            .max_header_size(MAX_REQUEST_HEAD_BYTES)
+            .max_buf_size(MAX_HTTP_BUFFER_BYTES)
             .title_case_headers(true)
             .serve_connection(
                 TokioIo::new(WriteDeadline::new(io, config.write_timeout)),

@@ -33,7 +33,7 @@ use crate::{
 const SPACE_CHECK_BYTES: usize = 1 << 20;
 /// Maximum number of chunks buffered between the socket and the disk, and written in one batch. A chunk is at most one
 /// block or the size of hyper's read buffer. A full queue applies backpressure.
-const BUFFERED_CHUNKS_MAX: usize = 4;
+const MAX_BUFFERED_CHUNKS: usize = 4;
 
 /// Reads the message that precedes the database, up to `limit` bytes. Pass the result to [`check_envelope`].
 pub(crate) async fn decode_envelope(body: &mut TimedBody, limit: u64) -> Result<Envelope, Verdict> {
@@ -78,17 +78,17 @@ pub(super) struct ChunkReceiver {
 
 /// Creates a chunk queue that is closed by `cancel`.
 pub(super) fn chunk_channel(cancel: CancellationToken) -> (mpsc::Sender<Chunk>, ChunkReceiver) {
-    let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS_MAX);
+    let (sender, receiver) = mpsc::channel(MAX_BUFFERED_CHUNKS);
     (sender, ChunkReceiver { receiver, cancel })
 }
 
 impl ChunkReceiver {
     /// Waits for at least one chunk.
     async fn next(&mut self, time_limit: Duration) -> Vec<Chunk> {
-        let mut batch = Vec::with_capacity(BUFFERED_CHUNKS_MAX);
+        let mut batch = Vec::with_capacity(MAX_BUFFERED_CHUNKS);
         let receiving = timeout(
             time_limit,
-            self.receiver.recv_many(&mut batch, BUFFERED_CHUNKS_MAX),
+            self.receiver.recv_many(&mut batch, MAX_BUFFERED_CHUNKS),
         );
         let error = match self.cancel.run_until_cancelled(receiving).await {
             Some(Ok(1..)) => return batch,

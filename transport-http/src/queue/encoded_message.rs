@@ -58,9 +58,10 @@ impl EncodedMessage {
     /// Number of log entries in this message that have not been encoded yet. Only appends count, because the entries in
     /// a read request or a proposal do not come from the log.
     pub(crate) fn unencoded_entries(&self) -> u64 {
-        match is_append(&self.message) {
-            true => self.message.entries.len() as u64,
-            false => 0,
+        if is_append(&self.message) {
+            self.message.entries.len() as u64
+        } else {
+            0
         }
     }
 }
@@ -186,9 +187,12 @@ impl SentEntries {
     pub(crate) fn share<'a>(&self, messages: &'a mut Vec<Message>) -> EncodedMessages<'a> {
         let mut state = self.state.lock();
         state.is_idle = false;
-        let share = |message: &mut Message| match is_append(message) {
-            true => state.cache.share(message),
-            false => None,
+        let share = |message: &mut Message| {
+            if is_append(message) {
+                state.cache.share(message)
+            } else {
+                None
+            }
         };
         let entries: Vec<_> = messages.iter_mut().map(share).collect();
         let encoded = state.cache.take_encoded();

@@ -95,7 +95,7 @@ impl Transfers {
 
 impl Transfer {
     /// Cancels the request that is currently supplying data, so that the caller's request can replace it. Returns the
-    /// locked offset, and a token that is cancelled if a later request replaces the caller's.
+    /// locked offset, and a token that is canceled if a later request replaces the caller's.
     pub(crate) async fn take_over(&self) -> (MutexGuard<'_, u64>, CancellationToken) {
         let token = self.cancel.child_token();
         std::mem::replace(&mut *self.request_cancel.lock(), token.clone()).cancel();

@@ -7,7 +7,7 @@ use transport_core::frame::block::BLOCK_BYTES_MAX;
 
 use crate::rate_limit::RateLimit;
 
-const CHUNK_BYTES_MIN: u64 = 4 << 10;
+const MIN_CHUNK_BYTES: u64 = 4 << 10;
 /// Minimum number of chunks per second. Chunks shrink at low rates, because the receiver gives up if nothing arrives
 /// within its read timeout.
 const CHUNKS_PER_SECOND: u64 = 4;
@@ -32,7 +32,7 @@ impl SnapshotLimiter {
     pub(crate) fn new(bytes_per_second: u64) -> Self {
         let chunk_bytes = match bytes_per_second {
             0 => BLOCK_BYTES_MAX as u64,
-            rate => (rate / CHUNKS_PER_SECOND).clamp(CHUNK_BYTES_MIN, BLOCK_BYTES_MAX as u64),
+            rate => (rate / CHUNKS_PER_SECOND).clamp(MIN_CHUNK_BYTES, BLOCK_BYTES_MAX as u64),
         };
         let rate_limit = (bytes_per_second > 0).then(|| {
             let period = Duration::from_secs_f64(CELL_BYTES as f64 / bytes_per_second as f64);

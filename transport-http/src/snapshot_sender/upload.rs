@@ -35,7 +35,7 @@ use crate::{
     error::ClientError,
     net::{
         dialer::Dialer,
-        http_connection::{HttpConnection, RESPONSE_BYTES_MAX, is_connection_closed},
+        http_connection::{HttpConnection, MAX_RESPONSE_BYTES, is_connection_closed},
     },
     observe::progress::Progress,
     pipeline::post_error::{PostError, check_response},
@@ -50,7 +50,7 @@ use crate::{
 const RESPONSE_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of attempts to query the resume offset if the receiver keeps closing the connection. After that, the
 /// snapshot is sent as a single, non-resumable POST.
-const OFFSET_QUERY_ATTEMPTS_MAX: usize = 3;
+const MAX_OFFSET_QUERY_ATTEMPTS: usize = 3;
 /// Pause before a transfer resumes.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -178,9 +178,10 @@ impl<'a> Upload<'a> {
     /// Makes one attempt to upload the snapshot. After a failure, the URL picker advances to the peer's next URL.
     async fn attempt(&mut self, can_seek: bool, can_pause: &AtomicBool) -> Result<(), SendError> {
         let PeerContext { env, picker, .. } = self.peer;
-        let resume = match can_seek {
-            true => self.query_resume_info().await?,
-            false => None,
+        let resume = if can_seek {
+            self.query_resume_info().await?
+        } else {
+            None
         };
         // The receiver stops reading while its disk stalls, so allow a long write timeout. A resumable transfer is
         // cheap to interrupt, so it keeps the short TCP user timeout and detects a dead connection as quickly as a
@@ -206,7 +207,7 @@ impl<'a> Upload<'a> {
     /// paths that etcd does not use.
     async fn query_resume_info(&mut self) -> Result<Option<ResumeInfo>, SendError> {
         let PeerContext { env, picker, .. } = self.peer;
-        for _ in 0..OFFSET_QUERY_ATTEMPTS_MAX {
+        for _ in 0..MAX_OFFSET_QUERY_ATTEMPTS {
             let mut connection = env.dialer.connect_any(picker).await?;
             match self.query_offset(&mut connection).await {
                 Err(SendError::Link(PostError::Client(error)))
@@ -228,7 +229,7 @@ impl<'a> Upload<'a> {
         let request = connection.send(&Method::GET, &self.path, headers, Bytes::new(), time_limit);
         let head = request.await?;
         let response_body = connection
-            .collect(RESPONSE_BODY_TIMEOUT, RESPONSE_BYTES_MAX)
+            .collect(RESPONSE_BODY_TIMEOUT, MAX_RESPONSE_BYTES)
             .await;
         let offset = transfer::numeric_header(&head.headers, &OFFSET);
         let Some(offset) = offset.filter(|offset| *offset <= self.database.len) else {
@@ -299,7 +300,7 @@ impl<'a> Upload<'a> {
             // A receiver that rejects the snapshot responds without waiting for the body.
             head = connection.send_body(&Method::POST, &path, headers, body, time_limit) => head?,
         };
-        let response_body = connection.collect(RESPONSE_BODY_TIMEOUT, RESPONSE_BYTES_MAX);
+        let response_body = connection.collect(RESPONSE_BODY_TIMEOUT, MAX_RESPONSE_BYTES);
         // If the body cannot be read, the status alone is enough to build the error.
         self.check_result(&head, &response_body.await.unwrap_or_default())
     }
@@ -307,9 +308,12 @@ impl<'a> Upload<'a> {
     fn check_result(&self, head: &Parts, response_body: &[u8]) -> Result<(), SendError> {
         let env = &self.peer.env;
         let is_final = env.is_from_member(&head.headers) && head.status != transfer::INTERRUPTED;
-        check_response(self.peer, head, response_body).map_err(|error| match is_final {
-            true => SendError::Rejected(error),
-            false => SendError::Link(error),
+        check_response(self.peer, head, response_body).map_err(|error| {
+            if is_final {
+                SendError::Rejected(error)
+            } else {
+                SendError::Link(error)
+            }
         })
     }
 

@@ -25,12 +25,12 @@ use transport_http_net::internal::{AddressPin, ReachedAddresses};
 use crate::{
     environment::PeerContext,
     error::{ClientError, ClosedAfterHandshake},
-    net::http_connection::{HttpConnection, RESPONSE_BYTES_MAX},
+    net::http_connection::{HttpConnection, MAX_RESPONSE_BYTES},
     rate_limit::RateLimit,
     wrapped,
 };
 
-/// An error from dialling a stream.
+/// An error from dialing a stream.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DialError {
     #[error(transparent)]
@@ -171,9 +171,10 @@ async fn request_stream(
         return Err(DialError::Status(head.status));
     }
     // The body of a 200 is not read, because it may never end.
-    let body = match DialVerdict::needs_body(head.status) {
-        true => connection.collect(time_limit, RESPONSE_BYTES_MAX).await?,
-        false => Bytes::new(),
+    let body = if DialVerdict::needs_body(head.status) {
+        connection.collect(time_limit, MAX_RESPONSE_BYTES).await?
+    } else {
+        Bytes::new()
     };
     let verdict = DialVerdict::read(
         config.server_version,
@@ -232,7 +233,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_cancelled_wait_does_not_count_as_a_dial() {
+    async fn a_canceled_wait_does_not_count_as_a_dial() {
         let rate_limit = DialLimit::new(10.0);
         rate_limit.wait().await;
         let start = Instant::now();

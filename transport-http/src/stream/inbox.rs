@@ -28,7 +28,7 @@ use crate::{
 
 /// Maximum number of bytes that a worker dequeues in one batch, unless a single message is larger. The rest stay in the
 /// queue, where a heartbeat can overtake them.
-const BATCH_BYTES_MAX: usize = 64 << 10;
+const MAX_BATCH_BYTES: usize = 64 << 10;
 
 /// Capacity, in messages, that a worker's batch buffer retains while the worker is idle.
 const IDLE_BATCH_CAPACITY: usize = 32;
@@ -129,7 +129,7 @@ impl ReceiveQueue {
             let notified = self.notify.notified();
             {
                 let mut state = self.state.lock();
-                state.busy = state.queue.drain(BATCH_BYTES_MAX, out) > 0;
+                state.busy = state.queue.drain(MAX_BATCH_BYTES, out) > 0;
                 if state.busy {
                     return;
                 }

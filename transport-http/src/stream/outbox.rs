@@ -31,7 +31,7 @@ use crate::{
 
 /// Maximum in-memory size, in bytes, of a message that the caller of `send` writes directly. Larger messages are
 /// written by the connection's task.
-const DIRECT_BYTES_MAX: usize = 16 << 10;
+const MAX_DIRECT_BYTES: usize = 16 << 10;
 
 /// Queues messages for one stream to one peer.
 ///
@@ -89,7 +89,7 @@ pub(crate) struct NotAttached;
 pub(crate) enum WriteLimit {
     /// All queued messages may be written. This limit applies to the connection's own task.
     All,
-    /// A message may be written only if no other is queued and its size is at most [`DIRECT_BYTES_MAX`]. This limit
+    /// A message may be written only if no other is queued and its size is at most [`MAX_DIRECT_BYTES`]. This limit
     /// applies to a caller of `send`.
     Single,
     /// No more messages may be written. This limit applies once a caller of `send` has written its message.
@@ -176,7 +176,7 @@ impl Outbox {
             .push_all(messages, |not_queued| rejected.push(not_queued))
             && let Some(waker) = state.waker.take()
         {
-            let is_direct = state.queue.len() == 1 && state.queue.bytes() <= DIRECT_BYTES_MAX;
+            let is_direct = state.queue.len() == 1 && state.queue.bytes() <= MAX_DIRECT_BYTES;
             let direct_writer = state.connection.as_ref().filter(|_| is_direct).cloned();
             pending_writes.0.push(PendingWrite {
                 waker,
@@ -257,7 +257,7 @@ impl Outbox {
         state.unwritten = 0;
         let exceeds_limit = match limit {
             WriteLimit::All => false,
-            WriteLimit::Single => state.queue.len() > 1 || state.queue.bytes() > DIRECT_BYTES_MAX,
+            WriteLimit::Single => state.queue.len() > 1 || state.queue.bytes() > MAX_DIRECT_BYTES,
             WriteLimit::Nothing => !state.queue.is_empty(),
         };
         if exceeds_limit {

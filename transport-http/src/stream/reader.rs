@@ -35,7 +35,7 @@ use crate::{
 };
 
 /// Maximum number of messages passed to the inbox in one batch.
-const BATCH_MESSAGES_MAX: usize = 32;
+const MAX_BATCH_MESSAGES: usize = 32;
 
 /// The reader yields after processing this many bytes without waiting, including the memory for decoded messages.
 /// Otherwise it could starve the Raft task on the same thread.
@@ -337,7 +337,7 @@ impl StreamReader {
                 self.inbox.drop_paused();
                 continue;
             }
-            if batch.len() == BATCH_MESSAGES_MAX {
+            if batch.len() == MAX_BATCH_MESSAGES {
                 self.inbox.push_all(batch);
             }
         };

@@ -37,11 +37,11 @@ use crate::{
 };
 
 /// Maximum number of buffers in one vectored write. The rest of the frame goes in the next write.
-const SLICES_MAX: usize = 64;
+const MAX_SLICES: usize = 64;
 /// Maximum number of unexpected bytes that a peer may send on a stream before the connection is closed.
-const IGNORED_BYTES_MAX: usize = 16 << 10;
+const MAX_IGNORED_BYTES: usize = 16 << 10;
 /// Maximum buffer capacity, in bytes, that an idle connection retains. A larger buffer is freed.
-const IDLE_BUFFER_BYTES_MAX: usize = 1 << 10;
+const MAX_IDLE_BUFFER_BYTES: usize = 1 << 10;
 /// Capacity, in messages, that the batch buffer retains while the connection is idle.
 const IDLE_BATCH_CAPACITY: usize = 4;
 
@@ -164,7 +164,7 @@ impl ConnectionState {
     /// Returns `Ready` once all buffered bytes have been written to the socket.
     fn poll_written(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.unsent.is_empty() {
-            let mut slices = [IoSlice::new(&[]); SLICES_MAX];
+            let mut slices = [IoSlice::new(&[]); MAX_SLICES];
             let count = self.unsent.slices(&mut slices);
             let io = Pin::new(&mut self.io);
             let written = ready!(io.poll_write_vectored(cx, &slices[..count]))?;
@@ -192,7 +192,7 @@ impl ConnectionState {
                 return Poll::Ready(io::ErrorKind::UnexpectedEof.into());
             }
             self.ignored_bytes += read_buf.filled().len();
-            if self.ignored_bytes > IGNORED_BYTES_MAX {
+            if self.ignored_bytes > MAX_IGNORED_BYTES {
                 return Poll::Ready(io::ErrorKind::InvalidData.into());
             }
         }
@@ -333,7 +333,7 @@ impl StreamBody {
         if self.batch.capacity() > IDLE_BATCH_CAPACITY {
             self.batch = Vec::new();
         }
-        self.output.shrink(IDLE_BUFFER_BYTES_MAX);
+        self.output.shrink(MAX_IDLE_BUFFER_BYTES);
         self.outbox.shrink();
         let heartbeat = EncodedMessage::from(Message::link_heartbeat());
         match self.encoder.encode(&heartbeat, &mut self.output) {

@@ -104,7 +104,7 @@ async fn messages_sent_just_before_a_stop_are_delivered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stop_that_is_cancelled_during_the_flush_still_takes_effect() {
+async fn a_stop_that_is_canceled_during_the_flush_still_takes_effect() {
     let (a, _b) = start_pair(&MemoryNetwork::default()).await;
     a.transport.send(proposals(2));
     assert!(a.transport.stop().now_or_never().is_none());

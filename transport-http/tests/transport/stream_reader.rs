@@ -138,7 +138,7 @@ async fn streams_captured_from_etcd_are_decoded() {
 
 /// This deliberately differs from etcd, which since 3.5 detects a silent connection only after several minutes.
 #[tokio::test]
-async fn a_silent_stream_is_dropped_and_dialled_again() {
+async fn a_silent_stream_is_dropped_and_dialed_again() {
     const READ_TIMEOUT: Duration = Duration::from_secs(5);
     let (listener, urls) = fake_peer().await;
     let a = Member::start_with(1, |config| config.read_timeout = READ_TIMEOUT).await;

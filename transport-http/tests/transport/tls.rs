@@ -204,7 +204,7 @@ async fn untrusted_and_missing_certificates_are_rejected_on_both_sides() {
 }
 
 #[tokio::test]
-async fn only_allowed_common_names_are_accepted_and_dialled() {
+async fn only_allowed_common_names_are_accepted_and_dialed() {
     let authority = Authority::new("ca");
     let etcd = TlsFiles::new(
         &authority,

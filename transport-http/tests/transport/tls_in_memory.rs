@@ -150,7 +150,7 @@ async fn mismatched_schemes_fail_to_connect() {
     let net = MemoryNetwork::default();
     let files = TlsFiles::new(&Authority::new("ca"), LEAF);
     let (member, _) = tls_member(&net, 1, files.settings());
-    // Without TLS, an https URL is not dialled.
+    // Without TLS, an https URL is not dialed.
     let error = dial(&net, &member).await.err().unwrap();
     assert_eq!(
         (error.kind(), net.opened()),

@@ -114,12 +114,12 @@ fn snapshot_block_seeds() -> Vec<(String, Vec<u8>)> {
 }
 
 /// Maximum seed size. Larger seeds would slow down fuzzing.
-const SEED_BYTES_MAX: usize = 1 << 20;
+const MAX_SEED_BYTES: usize = 1 << 20;
 
 /// The files with this extension.
 fn files_with_extension(dir: &Path, extension: &str) -> Vec<(String, Vec<u8>)> {
     let mut inputs = files(dir);
-    inputs.retain(|(name, bytes)| name.ends_with(extension) && bytes.len() <= SEED_BYTES_MAX);
+    inputs.retain(|(name, bytes)| name.ends_with(extension) && bytes.len() <= MAX_SEED_BYTES);
     inputs
 }
 

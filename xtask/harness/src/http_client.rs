@@ -12,7 +12,7 @@ use ureq::{Agent, BodyReader, http::Request};
 /// The default timeout for connecting, and for each read and write.
 pub const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a body that [`fetch`] returns.
-const TEXT_BYTES_MAX: u64 = 16 << 20;
+const MAX_TEXT_BYTES: u64 = 16 << 20;
 
 /// Request headers, as names and values.
 pub type Headers<'a> = &'a [(&'a str, &'a str)];
@@ -40,7 +40,7 @@ pub fn post(url: &str, body: &str) -> Result<String> {
 /// Returns the status and body of a response.
 pub fn fetch(method: &str, url: &str, body: &str, timeout: Duration) -> Result<(u16, String)> {
     let response = open(method, url, &[("connection", "close")], body, timeout)?;
-    let text = io::read_to_string(response.body.take(TEXT_BYTES_MAX));
+    let text = io::read_to_string(response.body.take(MAX_TEXT_BYTES));
     Ok((
         response.status,
         text.with_context(|| format!("{method} {url}"))?,

@@ -17,7 +17,7 @@ const PORTS: Range<u16> = 10_000..20_000;
 const PORTS_PER_BLOCK: u16 = 20;
 const BLOCKS: u32 = ((PORTS.end - PORTS.start) / PORTS_PER_BLOCK) as u32;
 /// A process that holds more blocks than this releases its oldest one.
-const HELD_BLOCKS_MAX: usize = 100;
+const MAX_HELD_BLOCKS: usize = 100;
 
 /// Finds a free port that no other caller gets, in this process or another.
 pub fn free_port() -> io::Result<u16> {
@@ -54,7 +54,7 @@ impl Reservation {
             let first_port = PORTS.start + block as u16 * PORTS_PER_BLOCK;
             if let Ok(socket) = UdpSocket::bind((Ipv4Addr::LOCALHOST, first_port)) {
                 self.held_blocks.push_front(socket);
-                self.held_blocks.truncate(HELD_BLOCKS_MAX);
+                self.held_blocks.truncate(MAX_HELD_BLOCKS);
                 self.unused_ports = first_port + 1..first_port + PORTS_PER_BLOCK;
             }
         }

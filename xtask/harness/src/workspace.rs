@@ -321,17 +321,19 @@ pub fn build_benchmark_server() -> Result<PathBuf> {
 
 /// Builds the simulator and returns its path. It is optimised, unless [`uses_test_builds`].
 pub fn build_simulator() -> Result<PathBuf> {
-    match uses_test_builds() {
-        true => build("simulator"),
-        false => executable(&mut cargo(BUILD_SIMULATOR_ARGS), "simulator"),
+    if uses_test_builds() {
+        build("simulator")
+    } else {
+        executable(&mut cargo(BUILD_SIMULATOR_ARGS), "simulator")
     }
 }
 
 /// Builds a bench target and returns the path of its binary. It is optimised, unless [`uses_test_builds`].
 pub fn build_bench(package: &str, name: &str) -> Result<PathBuf> {
-    let options = match uses_test_builds() {
-        true => "--profile test --workspace --all-features".into(),
-        false => format!("--profile dist --package {package}"),
+    let options = if uses_test_builds() {
+        "--profile test --workspace --all-features".into()
+    } else {
+        format!("--profile dist --package {package}")
     };
     executable(&mut cargo(&format!("build {options} --bench {name}")), name)
 }

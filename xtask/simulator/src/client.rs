@@ -226,9 +226,10 @@ impl Client {
         let is_error = |expected: ApplyError| error.to_string().contains(&expected.to_string());
         let needs_login = is_error(ApplyError::UserEmpty) || is_error(ApplyError::InvalidAuthToken);
         if !(needs_login && self.log_in().await.is_ok()) {
-            match self.is_round_robin {
-                true => self.switch_to_next_member(),
-                false => self.switch_to_random_member(),
+            if self.is_round_robin {
+                self.switch_to_next_member()
+            } else {
+                self.switch_to_random_member()
             }
             sleep(self.backoff).await;
         }

@@ -20,7 +20,7 @@ use crate::{
     journal::Journal,
     member::Member,
     network::{Link, Network, second_url, url},
-    plan::{Connections, Fault, Listing, MEMBERS_MAX, Settings, Volume},
+    plan::{Connections, Fault, Listing, MAX_MEMBERS, Settings, Volume},
     scheduler::Clock,
     system,
 };
@@ -78,7 +78,7 @@ impl Cluster {
     /// Starts the initial members.
     pub fn start(settings: Settings, journal: Journal) -> Arc<Cluster> {
         let machine_count = if settings.members_file {
-            MEMBERS_MAX
+            MAX_MEMBERS
         } else {
             settings.members
         };

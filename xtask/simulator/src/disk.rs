@@ -144,9 +144,10 @@ impl Drive {
     }
 
     pub fn free_bytes(&self, path: &Path) -> u64 {
-        match self.health(path).reports_full {
-            true => 0,
-            false => DISK_BYTES,
+        if self.health(path).reports_full {
+            0
+        } else {
+            DISK_BYTES
         }
     }
 
@@ -350,9 +351,10 @@ pub fn create_bucket(disk: &FaultDisk) {
 
 /// The index of the disk that holds a path.
 fn volume_index(path: &Path) -> usize {
-    match path.starts_with(LOG_MOUNT) {
-        true => Volume::Log as usize,
-        false => Volume::Data as usize,
+    if path.starts_with(LOG_MOUNT) {
+        Volume::Log as usize
+    } else {
+        Volume::Data as usize
     }
 }
 

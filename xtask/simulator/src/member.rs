@@ -45,7 +45,7 @@ enum Job {
 pub struct Member {
     pub process: Process,
     pub drive: Arc<Drive>,
-    /// Cancelled when the process has exited.
+    /// Canceled when the process has exited.
     pub exited: CancellationToken,
     is_ready: Arc<AtomicBool>,
     jobs: Sender<Job>,

@@ -186,12 +186,12 @@ impl Model {
             }
             other => return self.auth.apply(at, other, header),
         };
-        let result = match is_out_of_space {
-            true => Err(ApplyError::NoSpace),
-            false => self
-                .auth
+        let result = if is_out_of_space {
+            Err(ApplyError::NoSpace)
+        } else {
+            self.auth
                 .authorize(header)
-                .and_then(|()| self.write(operations)),
+                .and_then(|()| self.write(operations))
         };
         self.writes
             .entry(encoded)

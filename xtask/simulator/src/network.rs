@@ -29,13 +29,13 @@ use crate::{
 };
 
 /// Maximum number of bytes in flight in one direction of a connection. Beyond that, the writer blocks.
-const PIPE_BYTES_MAX: usize = 64 << 10;
+const MAX_PIPE_BYTES: usize = 64 << 10;
 /// Maximum number of a member's connections that are waiting to be accepted.
-const BACKLOG_MAX: usize = 128;
+const MAX_BACKLOG: usize = 128;
 /// Time until TCP retransmits a lost packet. It doubles with each further loss.
 const RETRANSMIT_TIMEOUT: Duration = Duration::from_millis(200);
 /// Maximum number of times that one packet is lost.
-const LOSSES_MAX: usize = 4;
+const MAX_LOSSES: usize = 4;
 const CLIENT_PORT: &str = "2379";
 
 /// A network that members can join.
@@ -83,7 +83,7 @@ pub struct Link {
 impl Link {
     /// Returns the latency of the next packet.
     fn sample_latency(&self) -> Duration {
-        let losses = (0..LOSSES_MAX).take_while(|_| rand::random_bool(self.loss));
+        let losses = (0..MAX_LOSSES).take_while(|_| rand::random_bool(self.loss));
         self.max_latency.mul_f64(rand::random()) + RETRANSMIT_TIMEOUT * ((1 << losses.count()) - 1)
     }
 }
@@ -134,7 +134,7 @@ impl Network {
         let (sender, connections) = channel();
         let previous = self.0.lock().listeners.insert((member, port_kind), sender);
         previous.iter().for_each(Sender::close);
-        let (accepted_tx, receiver) = mpsc::channel(BACKLOG_MAX);
+        let (accepted_tx, receiver) = mpsc::channel(MAX_BACKLOG);
         tokio::spawn(accept(connections, accepted_tx));
         receiver
     }
@@ -345,7 +345,7 @@ impl AsyncWrite for Endpoint {
         let Some(pipe) = write_end.filter(|pipe| !pipe.is_finished) else {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         };
-        let count = bytes.len().min(PIPE_BYTES_MAX - pipe.bytes);
+        let count = bytes.len().min(MAX_PIPE_BYTES - pipe.bytes);
         if bytes.is_empty() {
             return Poll::Ready(Ok(0));
         } else if count == 0 {

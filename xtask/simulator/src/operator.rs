@@ -28,7 +28,7 @@ use crate::{
     ledger::Request,
     member::replica_id,
     network::{address_prefix, second_url, url},
-    plan::{Connections, Fault, Listing, MEMBERS_MAX, Strike},
+    plan::{Connections, Fault, Listing, MAX_MEMBERS, Strike},
     replicas, system,
 };
 
@@ -44,7 +44,7 @@ pub struct Operator {
     /// Held shared by all faults, except for data losses, which hold it exclusively.
     fault_lock: RwLock<()>,
     /// Locked while a machine's disks are swapped, and while an unrelated server occupies its address.
-    machine_locks: [Mutex<()>; MEMBERS_MAX],
+    machine_locks: [Mutex<()>; MAX_MEMBERS],
     /// Every version of the members file so far.
     listing_versions: parking_lot::Mutex<Vec<Listing>>,
 }
@@ -206,14 +206,13 @@ impl Operator {
             if matches!(fault, Fault::Remove | Fault::Replace) && size() > 1 {
                 self.remove(client, member).await;
             }
-            if fault != Fault::Remove && size() < MEMBERS_MAX {
+            if fault != Fault::Remove && size() < MAX_MEMBERS {
                 let learner_period = (fault != Fault::Add).then_some(duration);
-                match self.cluster.settings.replica {
-                    true => {
-                        self.add_replica(client, *next_machine, learner_period)
-                            .await
-                    }
-                    false => self.add(client, *next_machine, learner_period).await,
+                if self.cluster.settings.replica {
+                    self.add_replica(client, *next_machine, learner_period)
+                        .await
+                } else {
+                    self.add(client, *next_machine, learner_period).await
                 }
                 *next_machine += 1;
             }

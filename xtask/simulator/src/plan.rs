@@ -10,7 +10,7 @@ use std::{fmt, ops::Not, str::FromStr, time::Duration};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of members in a cluster.
-pub const MEMBERS_MAX: usize = 5;
+pub const MAX_MEMBERS: usize = 5;
 /// The slowest and the fastest clock rate, in percent.
 pub const CLOCK_RATES: [u32; 2] = [90, 110];
 
@@ -19,7 +19,7 @@ pub const ROOT_PASSWORD_FILE: &str = "/password";
 
 /// Maximum size of a replica's command. The ledger does not store these bytes, so larger commands would test nothing
 /// more.
-const REPLICA_BYTES_MAX: usize = 3000;
+const MAX_REPLICA_BYTES: usize = 3000;
 
 /// Everything that is decided before a run.
 #[derive(Clone, Debug, PartialEq)]
@@ -258,7 +258,7 @@ pub fn machine_set(machines: &[usize]) -> u8 {
 }
 
 pub fn machines_in(set: u8) -> impl Iterator<Item = usize> {
-    (0..MEMBERS_MAX).filter(move |machine| set >> machine & 1 == 1)
+    (0..MAX_MEMBERS).filter(move |machine| set >> machine & 1 == 1)
 }
 
 /// The part of a member's files that a fault corrupts.
@@ -387,7 +387,7 @@ impl Plan {
                 client: Task::Keys { bytes },
                 ..
             }) => {
-                *bytes = REPLICA_BYTES_MAX.min(*bytes);
+                *bytes = MAX_REPLICA_BYTES.min(*bytes);
                 true
             }
             What::Client(work) => matches!(work.client, Task::Errand { .. } | Task::Burst { .. }),
@@ -450,8 +450,8 @@ impl FromStr for Plan {
         let mut lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
         let settings: Settings = parse(lines.next().ok_or("the plan is empty")?)?;
         let [slowest, fastest] = CLOCK_RATES;
-        if !(1..=MEMBERS_MAX).contains(&settings.members) {
-            return Err(format!("a cluster has 1 to {MEMBERS_MAX} members"));
+        if !(1..=MAX_MEMBERS).contains(&settings.members) {
+            return Err(format!("a cluster has 1 to {MAX_MEMBERS} members"));
         } else if settings
             .clock_rates
             .iter()

@@ -112,12 +112,13 @@ pub fn find_all(seeds: Range<u64>) -> Result<()> {
     for name in other_bugs {
         let run = |plan: &Plan| {
             let run_result = runner(Some(name)).run(plan)?;
-            match run_result.failure.is_some() && runner(None).run(plan)?.failure.is_some() {
-                true => bail!(
+            if run_result.failure.is_some() && runner(None).run(plan)?.failure.is_some() {
+                bail!(
                     "seed {} also fails without a planted bug",
                     plan.settings.seed
-                ),
-                false => Ok(run_result),
+                )
+            } else {
+                Ok(run_result)
             }
         };
         let plan_for_seed = match name.split('-').next() {
@@ -154,9 +155,10 @@ pub fn find_all(seeds: Range<u64>) -> Result<()> {
             None => missed_bugs.push(name),
         }
     }
-    match missed_bugs.is_empty() {
-        true => Ok(()),
-        false => bail!("the seeds {seeds:?} do not find {}", missed_bugs.join(", ")),
+    if missed_bugs.is_empty() {
+        Ok(())
+    } else {
+        bail!("the seeds {seeds:?} do not find {}", missed_bugs.join(", "))
     }
 }
 

@@ -188,9 +188,10 @@ impl Operator {
         if random() {
             return Ok(Flags::Forced);
         }
-        match self.machines.recover(member, &[]).await {
-            true => Ok(Flags::Usual),
-            false => Err((STUCK, format!("`etcdutl recover` fails on n{member}"))),
+        if self.machines.recover(member, &[]).await {
+            Ok(Flags::Usual)
+        } else {
+            Err((STUCK, format!("`etcdutl recover` fails on n{member}")))
         }
     }
 

@@ -219,9 +219,10 @@ async fn send_and_record(client: &mut Client, request: Request) -> Response {
         .history
         .ledger_rpcs
         .push(ledger_call);
-    match response.is_ok() {
-        true => client.cluster.journal.lock().count("answered requests"),
-        false => fail_over(client).await,
+    if response.is_ok() {
+        client.cluster.journal.lock().count("answered requests")
+    } else {
+        fail_over(client).await
     }
     response
 }

@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use crate::{check::Violation, history::Time, journal::Line, scheduler::Summary};
 
 /// Maximum number of events in the report.
-const EVENTS_MAX: usize = 20;
+const MAX_EVENTS: usize = 20;
 /// Maximum number of log lines in the report, across all members.
-const LOG_LINES_MAX: usize = 15;
+const MAX_LOG_LINES: usize = 15;
 /// Maximum length of an event or log line, in characters.
 const MAX_LINE_WIDTH: usize = 160;
 /// Maximum length of a line of evidence.
@@ -46,14 +46,14 @@ pub fn describe_failure(violation: Violation, lines: &[Line]) -> Failure {
     let members: BTreeSet<_> = lines.iter().filter_map(|line| line.member).collect();
     let logs: String = members
         .iter()
-        .map(|member| last_lines(Some(*member), LOG_LINES_MAX / members.len()))
+        .map(|member| last_lines(Some(*member), MAX_LOG_LINES / members.len()))
         .collect();
     let evidence: String = violation
         .evidence
         .lines()
         .map(|line| truncate_line(line, MAX_EVIDENCE_WIDTH))
         .collect();
-    let events = last_lines(None, EVENTS_MAX);
+    let events = last_lines(None, MAX_EVENTS);
     Failure {
         rule: violation.rule.into(),
         page: format!(

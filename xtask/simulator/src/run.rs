@@ -88,9 +88,10 @@ async fn execute_plan(plan: Plan, journal: Journal) {
         .iter()
         .map(|step| step.start() + step.duration())
         .max();
-    let grace_period = match cluster.settings.mistakes {
-        true => MISTAKES_GRACE_PERIOD,
-        false => GRACE_PERIOD,
+    let grace_period = if cluster.settings.mistakes {
+        MISTAKES_GRACE_PERIOD
+    } else {
+        GRACE_PERIOD
     };
     let deadline = end.unwrap_or_default() + grace_period;
     let mut steps = JoinSet::new();

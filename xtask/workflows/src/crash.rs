@@ -57,7 +57,7 @@ const SHORT: RunSize = RunSize {
 };
 
 /// Timeout for the kills and the load, which usually take a minute or two.
-const LOAD_DURATION_MAX: Duration = Duration::from_secs(900);
+const MAX_LOAD_DURATION: Duration = Duration::from_secs(900);
 /// Concurrent clients.
 const WORKERS: usize = 48;
 /// Delay between a client's operations. It bounds the history that must be verified.
@@ -105,7 +105,7 @@ fn run_scenario(
         OPERATION_DELAY,
         seed,
     ))?;
-    let deadline = started + LOAD_DURATION_MAX;
+    let deadline = started + MAX_LOAD_DURATION;
     let runtime = tokio::runtime::Handle::current();
     let (write_result, kill_result) = thread::scope(|scope| {
         let writer = scope.spawn(|| {
@@ -131,7 +131,7 @@ fn run_scenario(
         .context("the writer of records panicked")??;
     let acked_count = results.report.acknowledged_at.len();
     if acked_count < size.min_operations {
-        bail!("only {acked_count} operations were acknowledged within {LOAD_DURATION_MAX:?}");
+        bail!("only {acked_count} operations were acknowledged within {MAX_LOAD_DURATION:?}");
     }
     println!(
         "{} records; {:.0} s so far",

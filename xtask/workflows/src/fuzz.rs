@@ -64,10 +64,10 @@ const TARGETS: &[&str] = &[
     "wal_records",
 ];
 /// Maximum input size, in bytes.
-const INPUT_BYTES_MAX: usize = 64 << 10;
+const MAX_INPUT_BYTES: usize = 64 << 10;
 /// Maximum size of a single allocation, in MiB. Valid inputs need far less, but a corrupt length field can request far
 /// more.
-const ALLOCATION_MIB_MAX: usize = 64;
+const MAX_ALLOCATION_MIB: usize = 64;
 
 /// Runs the named targets, or all of them, for `seconds` each.
 pub fn fuzz(names: &[String], seconds: u64) -> Result<()> {
@@ -82,7 +82,7 @@ pub fn fuzz(names: &[String], seconds: u64) -> Result<()> {
         let artifacts = workspace::target_subdir(&format!("fuzz/artifacts/{target}"))?;
         // The crates forbid unsafe code; without a sanitizer inputs run several times faster, and stable Rust suffices.
         let limits = format!(
-            "-max_total_time={seconds} -max_len={INPUT_BYTES_MAX} -malloc_limit_mb={ALLOCATION_MIB_MAX} -timeout=10"
+            "-max_total_time={seconds} -max_len={MAX_INPUT_BYTES} -malloc_limit_mb={MAX_ALLOCATION_MIB} -timeout=10"
         );
         let result = workspace::run(
             workspace::new_command(&tool)

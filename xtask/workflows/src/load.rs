@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Maximum number of live keys per worker.
-const LIVE_KEYS_MAX: usize = 64;
+const MAX_LIVE_KEYS: usize = 64;
 /// Delay before a worker retries a failed request.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -176,7 +176,7 @@ impl Worker {
 
     fn put(&mut self) -> Change {
         let should_reuse_key = !self.live_keys.is_empty()
-            && (self.live_keys.len() >= LIVE_KEYS_MAX || self.rng.random_bool(0.4));
+            && (self.live_keys.len() >= MAX_LIVE_KEYS || self.rng.random_bool(0.4));
         self.put_count += 1;
         let key = if should_reuse_key {
             self.take_key().0

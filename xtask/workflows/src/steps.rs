@@ -43,9 +43,10 @@ pub fn wait_for_same_revision(clients: &[Client]) -> Result<i64> {
     eventually(CATCH_UP_TIMEOUT, || {
         let revisions = clients.iter().map(|client| block_on(client.revision()));
         let revisions = revisions.collect::<Result<Vec<_>>>()?;
-        match revisions.iter().all(|revision| *revision == revisions[0]) {
-            true => Ok(revisions[0]),
-            false => bail!("members are at different revisions: {revisions:?}"),
+        if revisions.iter().all(|revision| *revision == revisions[0]) {
+            Ok(revisions[0])
+        } else {
+            bail!("members are at different revisions: {revisions:?}")
         }
     })
 }

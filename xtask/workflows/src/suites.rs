@@ -78,15 +78,17 @@ pub fn suites(options: cli::Suites) -> Result<()> {
     let etcd = GoEtcd::obtain(release)?;
     let tests = Release::new(release, release)?;
     let node_bin = || workspace::resolve_server_binary(server_override);
-    let server = match use_etcd {
-        true => etcd.etcd.clone(),
-        false => node_bin()?,
+    let server = if use_etcd {
+        etcd.etcd.clone()
+    } else {
+        node_bin()?
     };
     tests.link("etcd", &server)?;
-    let (etcdctl, etcdutl) = match use_node_bin_tools {
+    let (etcdctl, etcdutl) = if use_node_bin_tools {
         // node-bin also acts as both tools.
-        true => (node_bin()?, node_bin()?),
-        false => (etcd.etcdctl.clone(), etcd.etcdutl()?),
+        (node_bin()?, node_bin()?)
+    } else {
+        (etcd.etcdctl.clone(), etcd.etcdutl()?)
     };
     tests.link("etcdctl", &etcdctl)?;
     tests.link("etcdutl", &etcdutl)?;

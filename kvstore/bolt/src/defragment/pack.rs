@@ -213,9 +213,10 @@ impl LowestBranch {
 
     /// Returns the first key of the leaf at index `index`, or of the next branch if the index is past the end.
     fn key_at(&self, index: usize) -> Option<Bytes> {
-        match index < self.page.len() {
-            true => Some(self.page.shared_key(index)),
-            false => self.next.clone(),
+        if index < self.page.len() {
+            Some(self.page.shared_key(index))
+        } else {
+            self.next.clone()
         }
     }
 }

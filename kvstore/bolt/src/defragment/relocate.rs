@@ -14,7 +14,7 @@ use crate::{
 /// Approximate number of pages read per commit.
 const STEP_PAGES: u64 = 1024;
 /// Maximum number of leaves and branches moved per commit. Each move may also require a copy of the parent branch.
-const MOVES_MAX: usize = 256;
+const MAX_MOVES: usize = 256;
 
 /// What to do with a leaf if there is no free space for it earlier in the file.
 #[derive(Clone, Copy, Debug)]
@@ -47,7 +47,7 @@ pub(super) fn relocate(
     let mut moves = Moves::default();
     let mut moves_bucket_list = false;
     let mut pages_read = 0;
-    while pages_read < STEP_PAGES && moves.targets.len() < MOVES_MAX {
+    while pages_read < STEP_PAGES && moves.targets.len() < MAX_MOVES {
         pages.start = txn.freelist().next_start(pages.start).unwrap_or(pages.end);
         let page_id = pages.start;
         // Stop at a copy made by this transaction, because no branch points to it yet.
@@ -125,8 +125,9 @@ fn relink(
             children.push((index, child));
         }
     }
-    match is_moved || !children.is_empty() {
-        true => txn.copy(&page, &children),
-        false => Ok(page_id),
+    if is_moved || !children.is_empty() {
+        txn.copy(&page, &children)
+    } else {
+        Ok(page_id)
     }
 }

@@ -14,7 +14,7 @@ use crate::{
 /// The unit in which a disk loses data.
 const SECTOR_BYTES: usize = 512;
 /// Values often end in a few zeros, so an all-zero final sector shorter than this is only weak evidence of corruption.
-const ZEROS_MIN: usize = 16;
+const MIN_ZEROS: usize = 16;
 
 /// How far the rows of a page can be trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ pub(super) fn assess(page: &Page, page_size: usize) -> Trust {
         return Trust::Suspect("it overlaps another page");
     }
     match rows.chunks(SECTOR_BYTES).find(|sector| is_zero(sector)) {
-        Some(zeros) if zeros.len() >= ZEROS_MIN => Trust::Suspect("one of its sectors is zeroed"),
+        Some(zeros) if zeros.len() >= MIN_ZEROS => Trust::Suspect("one of its sectors is zeroed"),
         Some(_) => Trust::WeaklySuspect("its end is zeroed"),
         None => Trust::NoChecksum,
     }

@@ -16,7 +16,7 @@ const KEYS: u32 = 120;
 /// Leaves of one to four pages, which scans read ahead.
 const VALUE_BYTES: [usize; 6] = [100, 700, 3000, 5000, 9000, 14_000];
 /// Maximum number of views that are open at the same time.
-const VIEWS_MAX: usize = 3;
+const MAX_VIEWS: usize = 3;
 
 fn random_row(random: &mut SmallRng, key: u32) -> (u32, usize) {
     (key, VALUE_BYTES[random.random_range(0..VALUE_BYTES.len())])
@@ -70,9 +70,10 @@ fn defragment_with_open_views(
         put(&database, (0..KEYS).map(|key| random_row(random, key)));
         // Key 0 is never deleted, so that no view is empty.
         delete(&database, (1..KEYS).filter(|_| random.random_bool(0.6)));
-        let mut progress = match waits_for_readers {
-            true => Defragmentation::waiting_for_readers(),
-            false => Defragmentation::default(),
+        let mut progress = if waits_for_readers {
+            Defragmentation::waiting_for_readers()
+        } else {
+            Defragmentation::default()
         };
         let mut is_complete = false;
         while !is_complete {
@@ -80,7 +81,7 @@ fn defragment_with_open_views(
                 let key = random.random_range(0..KEYS);
                 put(&database, [random_row(random, key)]);
             }
-            if progress.waits_for_readers() || views.len() == VIEWS_MAX {
+            if progress.waits_for_readers() || views.len() == MAX_VIEWS {
                 views.remove(0);
             } else if random.random() {
                 let view = database.view();

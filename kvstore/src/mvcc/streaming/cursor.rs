@@ -82,9 +82,10 @@ impl Batch {
 
     /// Returns the encoded length of a record as a field of the response.
     pub(super) fn encoded_len(&self, record: &Record) -> usize {
-        field_len(match self.is_keys_only {
-            true => self.head(record).len(record.row.main),
-            false => record.row.len(),
+        field_len(if self.is_keys_only {
+            self.head(record).len(record.row.main)
+        } else {
+            record.row.len()
         })
     }
 
@@ -134,9 +135,10 @@ impl Cursor {
 
     /// Returns the number of keys in the entire range, ignoring filters and the limit.
     pub(super) fn count_all(&self, view: &ReadView<'_>) -> Result<usize, ApplyError> {
-        Ok(match self.is_at_end {
-            true => self.visited,
-            false => self.visited + view.count(self.interval(), self.end)?,
+        Ok(if self.is_at_end {
+            self.visited
+        } else {
+            self.visited + view.count(self.interval(), self.end)?
         })
     }
 
@@ -179,9 +181,10 @@ impl Cursor {
                 let parts = key.parts().into_iter();
                 parts.for_each(|part| batch.keys.extend_from_slice(part));
             }
-            batch.work += match request.keys_only && !needs_row {
-                true => batch.keys.len() - key_start,
-                false => bytes as usize,
+            batch.work += if request.keys_only && !needs_row {
+                batch.keys.len() - key_start
+            } else {
+                bytes as usize
             };
             batch.records.push(Record {
                 row: RowRef { main, sub, bytes },

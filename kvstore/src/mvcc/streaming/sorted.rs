@@ -19,9 +19,9 @@ use crate::{
     pb::etcdserverpb::{RangeRequest, range_request::SortTarget},
 };
 
-/// Total number of value bytes compared in one sorting pass. Each value gets at least `WINDOW_BYTES_MIN` bytes.
+/// Total number of value bytes compared in one sorting pass. Each value gets at least `MIN_WINDOW_BYTES` bytes.
 const TOTAL_WINDOW_BYTES: usize = if cfg!(test) { 256 } else { 16 << 20 };
-const WINDOW_BYTES_MIN: usize = 8;
+const MIN_WINDOW_BYTES: usize = 8;
 /// Memory per record: its list entry, plus a copy while the list grows or is sorted.
 const RECORD_BYTES: usize = 2 * size_of::<SortEntry>();
 /// Maximum encoded size of a record, excluding its key and value.
@@ -89,9 +89,10 @@ pub(super) fn estimate_memory(view: &ReadView<'_>, read: &Read) -> Result<SortMe
         if keys.is_multiple_of(BATCH_RECORDS) {
             outcome = view.cancellation().advance(BATCH_RECORDS * KEY_BYTES);
         }
-        match outcome.is_ok() && keys < candidates {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
+        if outcome.is_ok() && keys < candidates {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
         }
     })?;
     outcome?;
@@ -172,7 +173,7 @@ fn sort_by_value(
         if group.len() < 2 {
             continue;
         }
-        let width = WINDOW_BYTES_MIN.max(TOTAL_WINDOW_BYTES / group.len());
+        let width = MIN_WINDOW_BYTES.max(TOTAL_WINDOW_BYTES / group.len());
         let (windows, common_prefix_len) = read_windows(view, group, offset, width)?;
         (group.iter_mut().zip(0..)).for_each(|(record, window)| record.rank = window);
         let window = |record: &SortEntry| &windows[record.rank as usize];

@@ -11,12 +11,12 @@ use std::{
 
 use proptest::prelude::*;
 
-use super::{INNER_NODE_BLOCKS_MAX, Tree};
+use super::{MAX_INNER_NODE_BLOCKS, Tree};
 use crate::{
     lease::Leases,
     mvcc::{
         KeyInterval, Revision, RowKey,
-        block::BLOCK_KEYS_MAX,
+        block::MAX_BLOCK_KEYS,
         history::{Generation, PutHead, RowShape, placeholder_shape},
         index::Index,
         restore::Run,
@@ -294,7 +294,7 @@ fn assert_matches_model(index: &Index, model: &Model, interval: KeyInterval<'_>,
 
 #[test]
 fn deleted_and_compacted_keys_leave_no_blocks_behind() {
-    let count = (2 * INNER_NODE_BLOCKS_MAX * BLOCK_KEYS_MAX) as u32;
+    let count = (2 * MAX_INNER_NODE_BLOCKS * MAX_BLOCK_KEYS) as u32;
     let mut tree = Tree::default();
     for key in 0..count {
         tree.put(&key.to_be_bytes(), Revision::new(2, key), placeholder_shape);

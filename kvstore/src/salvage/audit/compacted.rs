@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Maximum number of keys checked per range delete, so that the cost does not depend on the size of the range.
-const DELETED_KEYS_MAX: usize = 16;
+const MAX_DELETED_KEYS: usize = 16;
 
 /// Tracks the audit of the entries whose revisions have been compacted. They are processed from last to first.
 pub(super) struct CompactedAudit<'h> {
@@ -102,7 +102,7 @@ impl<'h> CompactedAudit<'h> {
                     }
                 },
                 Change::Delete(keys) => {
-                    let live = self.history.live_revisions(keys, floor, DELETED_KEYS_MAX)?;
+                    let live = self.history.live_revisions(keys, floor, MAX_DELETED_KEYS)?;
                     view.fetch_all(&live)?.iter().all(|row| {
                         let puts_key =
                             |other: &_| matches!(other, &Change::Put(put) if put.key == row.key);

@@ -56,11 +56,11 @@ pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), ApplyError> {
 
 /// Maximum nesting depth of transactions, including the outermost. Protobuf decoders commonly allow 100 levels of
 /// nested messages, and the log entry for a transaction of this depth has 99 levels.
-pub const NESTING_MAX: usize = 48;
+pub const MAX_NESTING: usize = 48;
 
 /// Validates a transaction and everything in it. `ops_max` is the value of `--max-txn-ops`.
 pub fn txn(request: &TxnRequest, ops_max: usize) -> Result<(), ApplyError> {
-    check_structure(request, ops_max, NESTING_MAX)?;
+    check_structure(request, ops_max, MAX_NESTING)?;
     for branch in [&request.success, &request.failure] {
         duplicate_keys::check(branch)?;
         check_puts_after_open_deletes(branch, None)?;
@@ -350,14 +350,14 @@ mod tests {
     fn the_depth_of_nested_transactions_is_limited() {
         let nested =
             |depth: usize| (1..depth).fold(vec![put_op("a")], |ops, _| vec![txn_op(ops, vec![])]);
-        assert_eq!(check_ops(nested(NESTING_MAX)), Ok(()));
+        assert_eq!(check_ops(nested(MAX_NESTING)), Ok(()));
         assert_eq!(
-            check_ops(nested(NESTING_MAX + 1)),
+            check_ops(nested(MAX_NESTING + 1)),
             Err(ApplyError::TooManyOps)
         );
         let deepest = kvstore::pb::etcdserverpb::InternalRaftRequest {
             txn: Some(TxnRequest {
-                success: nested(NESTING_MAX),
+                success: nested(MAX_NESTING),
                 ..Default::default()
             }),
             ..Default::default()
@@ -378,7 +378,7 @@ mod tests {
                     ..Default::default()
                 },
                 max,
-                NESTING_MAX,
+                MAX_NESTING,
             )
         };
         assert_eq!(check_with_limit(nested(2), 3), Ok(()));

@@ -164,7 +164,7 @@ impl ChunkedResponse {
                 disk_threads.run(locate).await??;
             if let Some(rows) = rows {
                 let copy = move || -> Result<_> {
-                    // The thread owns the permit, because it continues if the request is cancelled.
+                    // The thread owns the permit, because it continues if the request is canceled.
                     let _read_permit = read_permit;
                     rows.copy_to(&mut chunk)?;
                     Ok((convert(chunk)?, convert))

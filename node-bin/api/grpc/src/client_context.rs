@@ -33,7 +33,7 @@ static GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
 /// Metadata key for the request timeout.
 static TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// Maximum number of digits in a timeout.
-const TIMEOUT_DIGITS_MAX: usize = 8;
+const MAX_TIMEOUT_DIGITS: usize = 8;
 
 /// Information about the client on a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -189,7 +189,7 @@ impl ClientContext {
         Some(bare_token(token.as_bytes()))
     }
 
-    /// The client's deadline, at which the RPC is cancelled.
+    /// The client's deadline, at which the RPC is canceled.
     #[inline]
     pub fn deadline(&self) -> Option<Instant> {
         self.deadline
@@ -223,7 +223,7 @@ fn malformed_timeout() -> ServerError {
 /// Parses a timeout in gRPC's format: up to eight digits and a unit.
 fn parse_timeout(value: &HeaderValue) -> Option<Duration> {
     let (unit, digits) = value.as_bytes().split_last()?;
-    if digits.len() > TIMEOUT_DIGITS_MAX || !digits.iter().all(u8::is_ascii_digit) {
+    if digits.len() > MAX_TIMEOUT_DIGITS || !digits.iter().all(u8::is_ascii_digit) {
         return None;
     }
     let number: u64 = std::str::from_utf8(digits).ok()?.parse().ok()?;

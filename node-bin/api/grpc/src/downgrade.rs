@@ -1,6 +1,6 @@
 //! The `Maintenance/Downgrade` RPC (etcd: etcdserver/v3_server.go, `Downgrade`).
 //!
-//! A downgrade goes back one minor version. This RPC only records that a downgrade has been started or cancelled. The
+//! A downgrade goes back one minor version. This RPC only records that a downgrade has been started or canceled. The
 //! leader then lowers the cluster version, and completes the downgrade once all members are running the older version.
 
 use kvstore::{

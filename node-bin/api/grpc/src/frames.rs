@@ -3,10 +3,7 @@
 //! Invariant: the buffer for a message is allocated only after the in-flight memory budget has granted the length that
 //! the message's prefix declares.
 
-use std::{
-    panic::{RefUnwindSafe, UnwindSafe},
-    time::Duration,
-};
+use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::{FutureExt, StreamExt, future::OptionFuture, stream::BoxStream};
@@ -22,7 +19,6 @@ use super::{
     body_buffer::{IncomingBody, RequestPermit},
     error::{Result, ServerError},
     gzip,
-    request::RequestBody,
 };
 
 /// Size of the prefix: compression flag and length.
@@ -33,7 +29,7 @@ const FRAME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum size of a message that is reassembled without a memory permit of its own. The fixed amount that is charged
 /// for every RPC covers a message of this size.
-const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
+const MAX_UNCOUNTED_BYTES: usize = 4 << 10;
 
 const TRUNCATED_MESSAGE: &str = "the request ended within a message";
 
@@ -216,10 +212,11 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
     async fn next_message(&mut self, use_timeout: bool) -> Result<Option<Bytes>> {
         loop {
             if let Some((length, is_compressed)) = self.peek_complete_message()? {
-                let message = match is_compressed {
+                let message = if is_compressed {
                     // Boxed so that it does not inflate the future of every RPC.
-                    true => Box::pin(self.decompress(length)).await?,
-                    false => self.take(length),
+                    Box::pin(self.decompress(length)).await?
+                } else {
+                    self.take(length)
                 };
                 self.is_permit_used = self.permit.is_some();
                 if let (true, Source::ClientPort(IncomingBody::Streaming(body_buffer), _)) =
@@ -245,7 +242,7 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
     async fn acquire_permit(&mut self) -> Result<()> {
         let prefix = self.buffered().get(1..PREFIX_BYTES);
         let length = prefix.map_or(0, |mut prefix| prefix.get_u32() as usize);
-        if length > UNCOUNTED_BYTES_MAX
+        if length > MAX_UNCOUNTED_BYTES
             && let Some(account) = self.body.account()
         {
             // The decompressed size is stored at the end of the message, so assume the maximum for now.
@@ -278,7 +275,7 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
             &self.buffered()[PREFIX_BYTES..][..compressed_len],
             self.max_message_bytes,
         )?;
-        if length > UNCOUNTED_BYTES_MAX
+        if length > MAX_UNCOUNTED_BYTES
             && let Some(account) = self.body.account()
         {
             let permit = self
@@ -374,7 +371,7 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
 /// The request messages of an RPC.
 pub enum RequestMessages {
     /// Messages read from the body of a gRPC request.
-    Grpc(FrameReader<RequestBody>),
+    Grpc(FrameReader<IncomingBody>),
     /// A single message that has already been read.
     Read(Bytes),
     /// Messages converted from another format, such as JSON.

@@ -22,7 +22,7 @@ pub(super) struct Interruptions {
 
 /// The interval from the last time that the member fell behind the cluster (or from startup) until the next time.
 struct Period {
-    /// Cancelled when the period ends. A child token of `stop`.
+    /// Canceled when the period ends. A child token of `stop`.
     cancel: CancellationToken,
     /// Whether the member is currently behind the cluster. The `fault` field holds the most recent cause.
     is_behind: bool,
@@ -68,9 +68,10 @@ impl Interruptions {
         let this = Arc::clone(self);
         async move {
             cancel.cancelled().await;
-            match this.stop.is_cancelled() {
-                true => ServerError::Stopped,
-                false => ServerError::from(this.period.lock().fault).into(),
+            if this.stop.is_cancelled() {
+                ServerError::Stopped
+            } else {
+                ServerError::from(this.period.lock().fault).into()
             }
         }
     }

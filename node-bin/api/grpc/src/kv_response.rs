@@ -21,10 +21,10 @@ use super::{
 };
 
 /// Maximum size of a message that etcd sends (etcd: v3rpc/grpc.go, `maxSendBytes`).
-pub(super) const MESSAGE_BYTES_MAX: u64 = i32::MAX as u64;
+pub(super) const MAX_MESSAGE_BYTES: u64 = i32::MAX as u64;
 /// Lower bound on the memory that one RPC may use for sorting. An RPC may use the entire in-flight budget or this
 /// amount, whichever is larger. This amount is enough to sort over a million keys.
-const SORT_BYTES_MIN: usize = 128 << 20;
+const MIN_SORT_BYTES: usize = 128 << 20;
 
 /// Maximum size of a response that is encoded in one step. This is normally 1 MiB, which takes about 1 ms to encode,
 /// and is smaller under memory pressure.
@@ -104,7 +104,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
     ) -> Result<KvResponse<A>> {
         let backend = Arc::clone(&self.services.backend);
         let account = self.client.account();
-        let sort_bytes_max = SORT_BYTES_MIN.max(self.services.in_flight.bytes());
+        let sort_bytes_max = MIN_SORT_BYTES.max(self.services.in_flight.bytes());
         let thread_account = account.clone();
         let first_attempt = move |reader: &Reader| {
             let mut deferred = defer(reader)?;
@@ -205,10 +205,10 @@ fn prepare(
 /// Rejects a response that is too large for gRPC, with the same error as grpc-go.
 fn check_length(response: &StreamedResponse) -> Result<()> {
     let length = response.bytes_left();
-    if length <= MESSAGE_BYTES_MAX {
+    if length <= MAX_MESSAGE_BYTES {
         return Ok(());
     }
     let message =
-        format!("grpc: trying to send message larger than max ({length} vs. {MESSAGE_BYTES_MAX})");
+        format!("grpc: trying to send message larger than max ({length} vs. {MAX_MESSAGE_BYTES})");
     Err(ServerError::Grpc(Code::ResourceExhausted, message))
 }

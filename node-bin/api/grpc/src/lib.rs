@@ -41,7 +41,6 @@ mod permission;
 mod proposal;
 mod range_stream;
 pub mod record;
-pub mod request;
 pub mod response;
 pub mod rpc;
 pub mod services;

@@ -33,9 +33,9 @@ pub(crate) const SLOT_DURATION: Duration = Duration::from_secs(10);
 /// Number of finished slots that are kept.
 const MAX_SLOTS: usize = 90;
 /// Maximum number of sources in the tables of all threads together. A hash table grows when it is 7/8 full.
-const PENDING_MAX: usize = 8192 / 8 * 7;
+const MAX_PENDING: usize = 8192 / 8 * 7;
 /// Maximum number of sources in one thread's table, which bounds the duration of a flush.
-const THREAD_PENDING_MAX: usize = 1024 / 8 * 7;
+const MAX_THREAD_PENDING: usize = 1024 / 8 * 7;
 
 /// A member's recent load.
 pub(crate) struct LoadMeter {
@@ -55,7 +55,7 @@ impl LoadMeter {
     pub(crate) fn new(now: Instant) -> LoadMeter {
         let pending = PerThread::default();
         LoadMeter {
-            pending_max: (PENDING_MAX / pending.all().count()).clamp(1, THREAD_PENDING_MAX),
+            pending_max: (MAX_PENDING / pending.all().count()).clamp(1, MAX_THREAD_PENDING),
             pending,
             slots: Mutex::new(Slots {
                 current: Summary::new(now),

@@ -26,7 +26,7 @@ use tonic::Code;
 
 use super::{
     error::{Result, ServerError},
-    kv_response::MESSAGE_BYTES_MAX,
+    kv_response::MAX_MESSAGE_BYTES,
     metrics::MethodMetrics,
     services::{Rpc, Services},
 };
@@ -121,7 +121,7 @@ impl<B> CountedRequest<'_, B> {
     /// weighs as much as the largest one that can be sent.
     pub(super) fn record_failure(&mut self, error: &ServerError) {
         if matches!(error, ServerError::Grpc(Code::ResourceExhausted, _)) {
-            self.counts.weight += MESSAGE_BYTES_MAX;
+            self.counts.weight += MAX_MESSAGE_BYTES;
         }
     }
 

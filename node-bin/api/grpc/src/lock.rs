@@ -17,9 +17,10 @@ impl<B: ServerBackend> Rpc<'_, B> {
     /// Waits until the client holds the lock. Returns immediately if the same lease already holds it.
     pub async fn lock(&self, LockRequest { name, lease }: LockRequest) -> Result<LockResponse> {
         let entry = self.enter_contest(name, lease, Bytes::new()).await?;
-        let header = match entry.is_owner {
-            true => entry.header,
-            false => self.wait_until_first(&entry.own, "mutex").await?,
+        let header = if entry.is_owner {
+            entry.header
+        } else {
+            self.wait_until_first(&entry.own, "mutex").await?
         };
         Ok(LockResponse {
             header,

@@ -84,7 +84,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         tracing::info!("starting defragment");
         let (result_tx, mut result_rx) = oneshot::channel();
         self.backend.reader().defragment(|outcome| {
-            // Fails only if the client has cancelled the RPC.
+            // Fails only if the client has canceled the RPC.
             let _ = result_tx.send(outcome);
         });
         // If something is blocking the defragmentation, report it just before the deadline, while the client is still

@@ -38,7 +38,6 @@ use super::{
     long_work::is_large_request,
     metrics::{MethodMetrics, RpcType},
     outcome::completed,
-    request::RequestBody,
     response::{self, ResponseBody},
     rpc::Reply,
     services::{Rpc, Services},
@@ -144,6 +143,7 @@ pub struct GrpcRequest {
 }
 
 impl GrpcRequest {
+    /// The path of the method.
     pub fn path(&self) -> &str {
         self.path.path()
     }

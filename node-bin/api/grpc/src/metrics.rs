@@ -70,9 +70,10 @@ impl RequestLatency {
     }
 
     fn record(&self, is_success: bool, elapsed: Duration) {
-        let (histogram, success) = match is_success {
-            true => (&self.succeeded, "true"),
-            false => (&self.failed, "false"),
+        let (histogram, success) = if is_success {
+            (&self.succeeded, "true")
+        } else {
+            (&self.failed, "false")
         };
         let register = || {
             let labels = [("type", &*self.kind), ("success", success)];

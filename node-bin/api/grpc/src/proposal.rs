@@ -26,9 +26,10 @@ impl<'a, B: ServerBackend> Rpc<'a, B> {
     /// Waits for a proposal permit, then calls [`ServerBackend::propose_as`]. If the RPC is being traced, span
     /// events are recorded before and after the proposal.
     pub(crate) async fn propose_as(&self, user: Identity, request: Request) -> ProposalResult {
-        let bytes = match self.client.always_counts_writes {
-            true => payload_size(&request).max(UNCOUNTED_PROPOSAL_BYTES),
-            false => payload_size(&request),
+        let bytes = if self.client.always_counts_writes {
+            payload_size(&request).max(UNCOUNTED_PROPOSAL_BYTES)
+        } else {
+            payload_size(&request)
         };
         let account = self.client.account();
         let permit = account.acquire_proposal_permit(bytes, limits::is_urgent(&request));
@@ -87,11 +88,11 @@ fn payload_size(request: &Request) -> usize {
     }
 }
 
-/// After an RPC is cancelled, how often its pending proposal checks whether the member is holding proposals back from
+/// After an RPC is canceled, how often its pending proposal checks whether the member is holding proposals back from
 /// Raft, as it does when there is no leader. The interval is shorter than an election.
 const WITHDRAWAL_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A proposal that keeps running, and keeps its permit, after its RPC is cancelled. If cancellation released the
+/// A proposal that keeps running, and keeps its permit, after its RPC is canceled. If cancellation released the
 /// permit, clients that give up early could fill Raft's queues.
 ///
 /// This applies only to a proposal that Raft has accepted. While the member is holding proposals back from Raft, for

@@ -220,7 +220,7 @@ impl Record {
     }
 }
 
-/// An RPC that is dropped before it completes is recorded as cancelled by the client.
+/// An RPC that is dropped before it completes is recorded as canceled by the client.
 impl Drop for Record {
     #[inline]
     fn drop(&mut self) {

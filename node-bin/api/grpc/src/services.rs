@@ -72,14 +72,14 @@ pub struct Services<B> {
     pub options: ServiceOptions,
     pub(super) metrics: GrpcMetrics,
     pub(super) server_metrics: Arc<ServerMetrics>,
-    /// When cancelled, terminates all streams and waiting RPCs.
+    /// When canceled, terminates all streams and waiting RPCs.
     pub stop: CancellationToken,
     pub(super) interruptions: Arc<Interruptions>,
     /// The in-flight budget, shared by all listeners.
     pub in_flight: InFlight,
     /// The budget account for in-process requests.
     pub(super) local_account: Account,
-    /// Background work that outlives a cancelled RPC: pending proposals, and the deletion of lock and election keys.
+    /// Background work that outlives a canceled RPC: pending proposals, and the deletion of lock and election keys.
     pub(super) cleanup_tasks: Mutex<JoinSet<()>>,
     /// The status that the health service reports.
     pub is_serving: watch::Sender<bool>,
@@ -97,7 +97,7 @@ pub struct Services<B> {
 }
 
 impl<B: ServerBackend> Services<B> {
-    /// Creates the services. Streaming RPCs are terminated when `stop` is cancelled.
+    /// Creates the services. Streaming RPCs are terminated when `stop` is canceled.
     pub fn new(
         backend: Arc<B>,
         metrics: GrpcMetrics,

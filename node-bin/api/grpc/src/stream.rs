@@ -44,7 +44,7 @@ impl<Q: Message + Default> Requests<Q> {
     /// Returns the next request, or `None` after the client's last one. This method is cancel-safe.
     ///
     /// # Errors
-    /// Fails if the client cancelled the stream or sent a malformed request. The handler should return this error.
+    /// Fails if the client canceled the stream or sent a malformed request. The handler should return this error.
     pub async fn next(&mut self) -> Result<Option<Q>> {
         let Some(message) = self.messages.next().await? else {
             return Ok(None);
@@ -133,9 +133,10 @@ impl<A: Message> Responses<A> {
         let mut remaining = length;
         while remaining > 0 {
             self.send_buffer.wait_until_empty().await;
-            let bytes = match self.send_buffer.may_split.load(Relaxed) {
-                true => remaining.min(account.chunk_bytes()),
-                false => remaining,
+            let bytes = if self.send_buffer.may_split.load(Relaxed) {
+                remaining.min(account.chunk_bytes())
+            } else {
+                remaining
             };
             let permit = account.acquire(Kind::Response, bytes).await?;
             let mut chunk = BytesMut::with_capacity(frames::PREFIX_BYTES + bytes);
@@ -253,7 +254,7 @@ mod tests {
     use node_telemetry::metrics::Metrics;
     use tonic::Code;
 
-    use super::{send_buffer::UNSENT_BYTES_MAX, *};
+    use super::{send_buffer::MAX_UNSENT_BYTES, *};
     use crate::{
         error::ServerError, frames::PREFIX_BYTES, methods::METHODS, metrics::GrpcMetrics,
         record::SlowThresholds,
@@ -322,8 +323,8 @@ mod tests {
         });
         for _ in 0..3 {
             let unsent_bytes = length(next(&mut stream).await);
-            assert!(unsent_bytes >= UNSENT_BYTES_MAX);
-            assert!(unsent_bytes < UNSENT_BYTES_MAX + framed_len(RESPONSE_BYTES));
+            assert!(unsent_bytes >= MAX_UNSENT_BYTES);
+            assert!(unsent_bytes < MAX_UNSENT_BYTES + framed_len(RESPONSE_BYTES));
         }
     }
 
@@ -371,8 +372,8 @@ mod tests {
         assert_eq!(valid.next().await, Ok(Some(WatchRequest::default())));
         assert_eq!(valid.next().await, Ok(None));
 
-        let mut cancelled = requests(vec![Err(ServerError::Canceled)]);
-        assert_eq!(cancelled.next().await, Err(ServerError::Canceled));
+        let mut canceled = requests(vec![Err(ServerError::Canceled)]);
+        assert_eq!(canceled.next().await, Err(ServerError::Canceled));
         let mut malformed = requests(vec![Ok(Bytes::from_static(&[0xff]))]);
         let error = malformed.next().now_or_never().unwrap().unwrap_err();
         assert_eq!(error.code(), Code::Internal);

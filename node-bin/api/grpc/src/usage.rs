@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kvstore::{
     grouping::group,
     pb::{etcdserverpb::WatchRequest, methods::Method, nodebinpb::*},
-    usage::{self, PREFIX_BYTES_MAX},
+    usage::{self, MAX_PREFIX_BYTES},
 };
 use node_member_core::backend::ServerBackend;
 use tokio::time::{Instant, sleep, timeout};
@@ -23,7 +23,7 @@ use super::{
 use crate::load::{SLOT_DURATION, Sketch, source::Source};
 
 /// How long a load report waits for the earlier ones to finish.
-const REPORT_WAIT_MAX: Duration = Duration::from_secs(5);
+const MAX_REPORT_WAIT: Duration = Duration::from_secs(5);
 /// An open watcher weighs as much as one request in this period, so that its share does not depend on the window.
 const WATCHER_PERIOD_MS: u64 = 60_000;
 
@@ -31,8 +31,8 @@ impl<B: ServerBackend> Rpc<'_, B> {
     /// Reports which keys fill the database.
     pub(super) async fn space_usage(&self, request: SpaceRequest) -> Result<SpaceResponse> {
         self.admin().await?;
-        if request.prefix.len() > PREFIX_BYTES_MAX {
-            let message = format!("the prefix must not be longer than {PREFIX_BYTES_MAX} bytes");
+        if request.prefix.len() > MAX_PREFIX_BYTES {
+            let message = format!("the prefix must not be longer than {MAX_PREFIX_BYTES} bytes");
             return Err(ServerError::Grpc(Code::InvalidArgument, message));
         }
         let report = self.read_with_permit(move |reader| {
@@ -49,12 +49,12 @@ impl<B: ServerBackend> Rpc<'_, B> {
         self.admin().await?;
         let services = Arc::clone(self.services);
         let permit = timeout(
-            REPORT_WAIT_MAX,
+            MAX_REPORT_WAIT,
             Arc::clone(&services.load_reports).lock_owned(),
         );
         let permit = permit.await.map_err(|_| ServerError::TooManyRequests)?;
         let report = self.backend.offload().compute(move || {
-            // The thread owns the permit, because it continues if the request is cancelled.
+            // The thread owns the permit, because it continues if the request is canceled.
             let _permit = permit;
             services.load_report(Duration::from_millis(request.window_ms))
         });

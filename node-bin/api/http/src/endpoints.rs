@@ -111,7 +111,9 @@ impl ClientState for RunningMember {
 
 /// A member whose linearizable health checks fail until it has passed its readiness gate.
 pub struct GatedMember {
+    /// The member.
     pub member: Arc<RunningMember>,
+    /// Its readiness gate.
     pub gate: Arc<ReadinessGate>,
 }
 

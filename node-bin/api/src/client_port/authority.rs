@@ -13,7 +13,7 @@ const PREFACE_BYTES: usize = 24;
 /// Length of a frame header: length, type, flags and stream ID.
 const FRAME_HEADER_BYTES: usize = 9;
 /// Maximum frame size that h2 accepts.
-const FRAME_BYTES_MAX: usize = 16 * 1024;
+const MAX_FRAME_BYTES: usize = 16 * 1024;
 /// The frame type that starts a request.
 const HEADERS: u8 = 1;
 /// `HEADERS` frame flags. With `PADDED`, the payload starts with the padding length; with `PRIORITY`, priority fields
@@ -65,7 +65,7 @@ impl FrameInspector {
             };
             let [high, middle, low, kind, flags, ..] = *header;
             let length = u32::from_be_bytes([0, high, middle, low]) as usize;
-            if kind == HEADERS && length <= FRAME_BYTES_MAX {
+            if kind == HEADERS && length <= MAX_FRAME_BYTES {
                 let Some(payload) = rest.get_mut(..length) else {
                     return checked_len;
                 };

@@ -22,7 +22,7 @@ use tokio::{
     time::{Instant, Sleep, sleep},
 };
 
-use super::framing::{FRAME_BYTES_MAX, GrpcStreams, Splitter};
+use super::framing::{GrpcStreams, MAX_FRAME_BYTES, Splitter};
 
 /// How many bytes a connection buffers and sends before yielding to other tasks on the thread. With 64 KiB, event
 /// throughput to 1000 watchers would drop by a sixth.
@@ -33,10 +33,10 @@ const MAX_BUFFERED_BYTES_UNDER_PRESSURE: usize = 32 << 10;
 
 /// A frame of this size is probably followed by more. It is less than the maximum, because a batch of messages is cut
 /// at a message boundary.
-const FULL_FRAME_BYTES: usize = FRAME_BYTES_MAX - (1 << 10);
+const FULL_FRAME_BYTES: usize = MAX_FRAME_BYTES - (1 << 10);
 
 /// Maximum time that a ping acknowledgement is delayed while waiting for a response.
-const PONG_DELAY_MAX: Duration = Duration::from_millis(100);
+const MAX_PONG_DELAY: Duration = Duration::from_millis(100);
 /// The first bytes of a ping acknowledgement frame: payload length, type and flags.
 const PONG: [u8; 5] = [0, 0, 8, 6, 1];
 /// Total length of a ping acknowledgement frame.
@@ -100,9 +100,10 @@ impl<T: AsyncWrite + Unpin> Output<T> {
     pub(super) fn before_poll(&self, is_under_pressure: bool) {
         let output = &mut *self.shared.lock();
         output.has_written = false;
-        output.max_bytes = match is_under_pressure {
-            true => MAX_BUFFERED_BYTES_UNDER_PRESSURE,
-            false => MAX_BUFFERED_BYTES,
+        output.max_bytes = if is_under_pressure {
+            MAX_BUFFERED_BYTES_UNDER_PRESSURE
+        } else {
+            MAX_BUFFERED_BYTES
         };
     }
 
@@ -119,7 +120,7 @@ impl<T: AsyncWrite + Unpin> Output<T> {
             // it fires.
             let timer = self
                 .pong_timer
-                .get_or_insert_with(|| Box::pin(sleep(PONG_DELAY_MAX)));
+                .get_or_insert_with(|| Box::pin(sleep(MAX_PONG_DELAY)));
             if timer.as_mut().poll(cx).is_pending() {
                 return 0;
             }
@@ -301,11 +302,11 @@ mod tests {
         assert_eq!(poll_once(&PING_ACK), b"");
         assert_eq!(poll_once(TWO), [&PING_ACK[..], TWO].concat());
         // An expired timer does not shorten the delay of the next acknowledgement.
-        sleep(2 * PONG_DELAY_MAX).await;
+        sleep(2 * MAX_PONG_DELAY).await;
         assert_eq!(poll_once(b""), b"");
         assert_eq!(poll_once(&PING_ACK), b"");
         // Without a response, the acknowledgement is sent when its delay expires, and the next one is sent immediately.
-        sleep(2 * PONG_DELAY_MAX).await;
+        sleep(2 * MAX_PONG_DELAY).await;
         assert_eq!(poll_once(b""), PING_ACK);
         assert_eq!(poll_once(&PING_ACK), PING_ACK);
     }

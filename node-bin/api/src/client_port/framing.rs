@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 
 /// The frame payload size that every HTTP/2 peer accepts.
-pub(super) const FRAME_BYTES_MAX: usize = 16 << 10;
+pub(super) const MAX_FRAME_BYTES: usize = 16 << 10;
 /// Size of a frame header: a 24-bit payload length, the type, the flags and the stream ID.
 const HEADER_BYTES: usize = 9;
 const LENGTH_BYTES: usize = 3;
@@ -68,7 +68,7 @@ impl GrpcStream {
         while length < bytes.len() {
             let mut cursor = self.cursor;
             let end = length + cursor.advance(&bytes[length..]);
-            if end > FRAME_BYTES_MAX {
+            if end > MAX_FRAME_BYTES {
                 return Some(length);
             }
             self.cursor = cursor;

@@ -10,7 +10,7 @@ use http::uri::Authority;
 /// Index of `:authority` in the static table.
 const AUTHORITY_INDEX: usize = 1;
 /// Maximum number of continuation bytes in an integer. Four are enough for any length within a frame.
-const INTEGER_BYTES_MAX: u32 = 4;
+const MAX_INTEGER_BYTES: u32 = 4;
 /// ASCII characters, grouped by the length of their Huffman codes. The code is canonical: codes are assigned
 /// consecutively, ordered by length and then by character.
 const HUFFMAN_CODES: [(u32, &[u8]); 10] = [
@@ -81,7 +81,7 @@ impl HeaderFields<'_> {
         if value < prefix_max {
             return Some(value);
         }
-        for i in 0..INTEGER_BYTES_MAX {
+        for i in 0..MAX_INTEGER_BYTES {
             let byte = usize::from(*self.headers.get(self.offset)?);
             self.offset += 1;
             value += (byte & 0x7f) << (7 * i);

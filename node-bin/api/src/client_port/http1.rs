@@ -31,7 +31,7 @@ const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum size of one socket read. hyper reads request bodies ahead into a buffer that is not charged to the in-flight
 /// budget, and doubles that buffer whenever a read fills it. Capping the size of reads keeps the buffer at 64 KiB.
 /// hyper's own buffer limit is not used because it would also limit the header size.
-const READ_BYTES_MAX: u64 = 60 << 10;
+const MAX_READ_BYTES: u64 = 60 << 10;
 
 impl<B: ServerBackend> ClientPort<B> {
     pub(super) async fn serve_http1(
@@ -72,7 +72,7 @@ impl<B: ServerBackend> ClientPort<B> {
                 Ok::<_, !>(response)
             }
         });
-        let io = StallGuard::new(io, account.clone()).with_max_read_bytes(READ_BYTES_MAX);
+        let io = StallGuard::new(io, account.clone()).with_max_read_bytes(MAX_READ_BYTES);
         let io = HalfClose::new(io, {
             let latest_traffic = Arc::clone(&latest_traffic);
             let permit = slot.permit.clone();

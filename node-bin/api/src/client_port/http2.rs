@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_future_of_a_cancelled_rpc_is_dropped() {
+    async fn the_future_of_a_canceled_rpc_is_dropped() {
         let (server_io, client_io) = duplex(1000);
         let drop_count = Arc::new(AtomicUsize::new(0));
         let (mut requests, _) = connect(server_io, client_io, None, Arc::clone(&drop_count)).await;

@@ -181,9 +181,10 @@ impl OutgoingBody {
         let progress = (self.progress.unwritten.load(SeqCst) > 0).then(|| {
             let connection_progress = self.account.progress();
             let last_progress = self.progress.writes_at_last_progress.load(Relaxed);
-            match connection_progress.newest_written.load(Relaxed) > last_progress {
-                true => last_progress,
-                false => connection_progress.writes.load(Relaxed),
+            if connection_progress.newest_written.load(Relaxed) > last_progress {
+                last_progress
+            } else {
+                connection_progress.writes.load(Relaxed)
             }
         });
         self.stall.poll(&self.account, progress, cx)

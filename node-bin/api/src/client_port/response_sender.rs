@@ -25,7 +25,7 @@ use super::{
 
 /// How long the headers of a bidirectional stream are withheld from a client that has not sent a request. Some clients
 /// send their first request only once they have the headers.
-const HEADERS_DELAY_MAX: Duration = Duration::from_millis(100);
+const MAX_HEADERS_DELAY: Duration = Duration::from_millis(100);
 
 /// A response whose body is still being sent. It does not need to reserve flow-control capacity, because h2 reserves
 /// capacity for the chunks in its own queue.
@@ -88,7 +88,7 @@ impl ResponseSender {
         let mut sender = ResponseSender::new(request_state, open_request, body, stream);
         sender.grpc = Some(grpc);
         if sender.request_state.awaits_first_request() {
-            sender.headers_timer = Some(Box::pin(sleep(HEADERS_DELAY_MAX)));
+            sender.headers_timer = Some(Box::pin(sleep(MAX_HEADERS_DELAY)));
         }
         Ok(sender)
     }

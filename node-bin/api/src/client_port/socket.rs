@@ -1,7 +1,7 @@
 //! Stall detection for sockets: closes a connection that has accepted no data for several seconds while other clients
 //! are waiting for memory.
 //!
-//! Cancelling the connection's requests would not be enough. A partially written frame stays in memory, and in HTTP/1.1
+//! Canceling the connection's requests would not be enough. A partially written frame stays in memory, and in HTTP/1.1
 //! closing the connection is the only way to abort a request.
 
 use std::{

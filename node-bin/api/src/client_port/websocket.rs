@@ -1,7 +1,7 @@
 //! Runs one JSON gateway request over a WebSocket. The client's messages form the request body, and each line of the
 //! response is sent as a message.
 //!
-//! Invariant: the WebSocket library's read and write buffers each hold little more than `FRAME_BYTES_MAX`, because they
+//! Invariant: the WebSocket library's read and write buffers each hold little more than `MAX_FRAME_BYTES`, because they
 //! are not charged to the in-flight budget.
 
 use std::{pin::pin, time::Duration};
@@ -34,7 +34,7 @@ use tokio_tungstenite::{
 use super::outgoing::OutgoingBody;
 
 /// Maximum size of a message from the client, and of a frame sent to it.
-const FRAME_BYTES_MAX: usize = 64 << 10;
+const MAX_FRAME_BYTES: usize = 64 << 10;
 const TOO_LARGE: &str = "a message may have 64 KiB; send larger requests with POST";
 /// Read buffer size. The library's default would cost 128 KiB for every idle watcher.
 const READ_BYTES: usize = 4 << 10;
@@ -51,9 +51,9 @@ pub(super) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
         .read_buffer_size(READ_BYTES)
         .write_buffer_size(0)
         // This also limits how many pongs can pile up for a client that does not read them.
-        .max_write_buffer_size(2 * FRAME_BYTES_MAX)
-        .max_frame_size(Some(FRAME_BYTES_MAX))
-        .max_message_size(Some(FRAME_BYTES_MAX));
+        .max_write_buffer_size(2 * MAX_FRAME_BYTES)
+        .max_frame_size(Some(MAX_FRAME_BYTES))
+        .max_message_size(Some(MAX_FRAME_BYTES));
     let mut socket = WebSocketStream::from_raw_socket(io, Role::Server, Some(config)).await;
     let (sink, stream) = (&mut socket).split();
     let (documents, body) = mpsc::channel(1);
@@ -119,7 +119,7 @@ async fn send(
         let is_last = is_line || http_body::Body::is_end_stream(&body);
         let mut remaining = chunk.remaining() - usize::from(is_line);
         while remaining > 0 {
-            let part = chunk.copy_to_bytes(remaining.min(FRAME_BYTES_MAX));
+            let part = chunk.copy_to_bytes(remaining.min(MAX_FRAME_BYTES));
             remaining -= part.len();
             let is_final = is_last && remaining == 0;
             let frame = Frame::message(part, OpCode::Data(kind), is_final);

@@ -29,7 +29,7 @@ const WIDE_WINDOW_BYTES: u32 = 2 << 20;
 /// How long after the last large request the windows become narrow again.
 const WIDE_WINDOW_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum window size that HTTP/2 allows.
-const WINDOW_MAX: usize = i32::MAX as usize;
+const MAX_WINDOW: usize = i32::MAX as usize;
 /// Limit on the memory for unread small frames. h2 counts up to 256 bytes for each such frame, and closes the
 /// connection when the total reaches this limit. RPCs consume their frames whenever they run, so the limit only has to
 /// cover the frames read in one poll of the connection. It is enough for 260,000 lease renewals.
@@ -57,7 +57,7 @@ impl Windows {
             .clamp(NARROW_WINDOW_BYTES.0, NARROW_WINDOW_BYTES.1) as u32;
         // Make the connection-level window larger than the data that waiting requests can buffer before they are
         // rejected. That way, waiting requests never block the connection's other requests.
-        let connection_window = budget.saturating_mul(2).min(WINDOW_MAX);
+        let connection_window = budget.saturating_mul(2).min(MAX_WINDOW);
         options
             .initial_window_size(narrow_bytes)
             .initial_connection_window_size(connection_window as u32)

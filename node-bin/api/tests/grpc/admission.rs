@@ -300,7 +300,7 @@ async fn unread_range_responses_do_not_hold_store_read_permits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_cancelled_while_there_is_no_leader_is_not_applied_later() {
+async fn a_write_canceled_while_there_is_no_leader_is_not_applied_later() {
     let network = Network::start(BUDGET);
     let member = &network.server.member;
     let connection = network.connect(1 << 20).await;

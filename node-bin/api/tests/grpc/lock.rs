@@ -76,7 +76,7 @@ async fn a_released_lock_goes_to_the_next_waiter() {
 }
 
 #[tokio::test]
-async fn a_cancelled_lock_request_deletes_its_key() {
+async fn a_canceled_lock_request_deletes_its_key() {
     let (server, client) = with_two_leases().await;
     client.lock("l", 1).await.unwrap();
     client.wait_for_lock("l", 2).await.abort();

@@ -77,7 +77,7 @@ async fn status_is_served_without_a_quorum() {
 }
 
 #[tokio::test]
-async fn a_downgrade_is_validated_enabled_and_cancelled() {
+async fn a_downgrade_is_validated_enabled_and_canceled() {
     let (server, client) = Server::with_client().await;
     let downgrade = |action, version: &str| {
         let request = DowngradeRequest {

@@ -51,7 +51,7 @@ async fn observed_client_info(
     let stop = CancellationToken::new();
     let server_task = tokio::spawn(serve(
         Default::default(),
-        PeerListener::Socket(listener.into()),
+        crate::PeerListener::Socket(listener.into()),
         endpoint,
         server_options(),
         stop.clone(),

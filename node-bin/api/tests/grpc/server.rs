@@ -140,7 +140,7 @@ async fn assert_serves_after(server: &Server, frames: Vec<u8>, stream: u32) {
 }
 
 #[tokio::test]
-async fn cancelling_many_streams_does_not_close_the_connection() {
+async fn canceling_many_streams_does_not_close_the_connection() {
     const CANCELLED_STREAMS: u32 = 2000;
     const CANCEL: [u8; 4] = [0, 0, 0, 8];
     let server = Server::start().await;

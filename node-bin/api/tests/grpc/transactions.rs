@@ -16,7 +16,7 @@ use proptest::prelude::*;
 use prost::Message;
 use testkit::{internal, request};
 
-const OPS_MAX: usize = 128;
+const MAX_OPS: usize = 128;
 
 fn key() -> impl Strategy<Value = Bytes> {
     prop_oneof![
@@ -205,7 +205,7 @@ proptest! {
         let mut store = store();
         let mut index = store.applied().0;
         for request in transactions {
-            if check::txn(&request, OPS_MAX).is_err() {
+            if check::txn(&request, MAX_OPS).is_err() {
                 continue;
             }
             index += 1;
@@ -221,7 +221,7 @@ proptest! {
     ) {
         for request in transactions {
             let has_duplicate = collect_writes(&request.success).is_err() || collect_writes(&request.failure).is_err();
-            match check::txn(&request, OPS_MAX) {
+            match check::txn(&request, MAX_OPS) {
                 Ok(()) => prop_assert!(!has_duplicate, "{request:?}"),
                 Err(ApplyError::DuplicateKey) => prop_assert!(has_duplicate, "{request:?}"),
                 // Rejected for another reason.
@@ -241,5 +241,5 @@ fn requests_that_would_crash_the_cluster_are_not_proposed() {
         ..Default::default()
     });
     let txn = request::txn([delete, put]);
-    assert!(check::txn(&txn, OPS_MAX).is_err());
+    assert!(check::txn(&txn, MAX_OPS).is_err());
 }

@@ -16,7 +16,7 @@ use crate::{
     scratch::ScratchFile,
 };
 
-const CHUNK_BYTES_MAX: usize = 1 << 20;
+const MAX_CHUNK_BYTES: usize = 1 << 20;
 const HEADER_BYTES: usize = 12;
 
 impl History {
@@ -97,7 +97,7 @@ impl Decoder {
             let offset = u64::from_be_bytes(*offset);
             let length = u32::from_be_bytes(*length) as usize;
             // A write cannot leave a hole, so the file is never larger than the parent and the delta together.
-            if length > CHUNK_BYTES_MAX
+            if length > MAX_CHUNK_BYTES
                 || offset < self.end
                 || offset > self.end.max(self.parent_bytes)
             {

@@ -11,7 +11,7 @@ use bytes::{Buf, Bytes};
 
 use super::{
     Archive, Progress,
-    requests::{IN_FLIGHT_MAX, Request},
+    requests::{MAX_IN_FLIGHT, Request},
 };
 use crate::{
     bucket::Bucket,
@@ -112,7 +112,7 @@ impl Downloads<'_> {
     /// Returns the next chunk and its requested length.
     fn next_chunk(&mut self) -> Option<(u64, Result<Bytes, BackupError>)> {
         let mut read_ahead_bytes: u64 = self.in_flight.iter().map(|(bytes, _)| bytes).sum();
-        while self.in_flight.len() < IN_FLIGHT_MAX
+        while self.in_flight.len() < MAX_IN_FLIGHT
             && let Some((name, range)) = (self.unsent).next_if(|(_, range)| {
                 read_ahead_bytes + (range.end - range.start) <= MAX_READ_AHEAD_BYTES
             })

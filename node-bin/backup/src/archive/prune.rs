@@ -19,7 +19,7 @@ use transport_core::MemberId;
 
 use super::{
     Archive, Comparison, ComparisonResult, History, Progress, VerifiedHistory,
-    compare::HistoryWithInfo, requests::IN_FLIGHT_MAX,
+    compare::HistoryWithInfo, requests::MAX_IN_FLIGHT,
 };
 use crate::{
     error::BackupError,
@@ -314,7 +314,7 @@ impl Archive {
         let groups = removal
             .objects
             .chunk_by(|a, b| is_segment(a) && is_segment(b));
-        for objects in groups.flat_map(|group| group.chunks(IN_FLIGHT_MAX)) {
+        for objects in groups.flat_map(|group| group.chunks(MAX_IN_FLIGHT)) {
             let send = |&(name, bytes): &(Name, u64)| {
                 let request = self.send("delete", self.object_url(name), move |bucket| {
                     bucket.delete(name)

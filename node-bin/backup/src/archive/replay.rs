@@ -172,20 +172,24 @@ impl Archive {
                 }
                 store.publish()?;
             }
-            match reached_index < end_index {
-                true => Err(BackupError::Gap(reached_index + 1)),
-                false => Ok(()),
+            if reached_index < end_index {
+                Err(BackupError::Gap(reached_index + 1))
+            } else {
+                Ok(())
             }
         };
         let apply_result = apply_all();
         // Suggest exporting an earlier point only if the backup is corrupt.
-        apply_result.map_err(|error| match error.is_corruption() {
-            true => BackupError::ReplayStopped {
-                history: history.id.to_string(),
-                reached_index,
-                source: Box::new(error),
-            },
-            false => error,
+        apply_result.map_err(|error| {
+            if error.is_corruption() {
+                BackupError::ReplayStopped {
+                    history: history.id.to_string(),
+                    reached_index,
+                    source: Box::new(error),
+                }
+            } else {
+                error
+            }
         })?;
         Ok(store.publish()?)
     }

@@ -28,7 +28,7 @@ const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// Timeout for one attempt. It is long because a listing can consist of up to 10 000 paginated responses.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Maximum number of concurrent requests. At 50 ms per request, a day's segments take about a minute to fetch.
-pub(super) const IN_FLIGHT_MAX: usize = 16;
+pub(super) const MAX_IN_FLIGHT: usize = 16;
 
 type RequestFn<T> = Arc<dyn Fn(&dyn Bucket) -> io::Result<T> + Send + Sync>;
 

@@ -26,7 +26,7 @@ use super::{
 use crate::{envelope::read_keys, error::BackupError};
 
 /// Number of retries when fetching role credentials. The caller also retries its own request.
-const RETRIES_MAX: usize = 1;
+const MAX_RETRIES: usize = 1;
 
 /// The source of the credentials.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ impl Credentials {
             .with_bucket_name("unused")
             .with_http_connector(Client::new(dialer.clone(), false))
             .with_retry(RetryConfig {
-                max_retries: RETRIES_MAX,
+                max_retries: MAX_RETRIES,
                 ..RetryConfig::default()
             })
             .build();
@@ -97,12 +97,13 @@ fn role_builder(
     const RELATIVE_URI_VAR: &str = "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI";
     if let Some(path) = environment(RELATIVE_URI_VAR) {
         // The value is appended to a host address, so it must start with `/` or it could change the host.
-        return match path.starts_with('/') {
-            true => Ok(builder.with_config(Key::ContainerCredentialsRelativeUri, path)),
-            false => Err(BackupError::Variable(
+        return if path.starts_with('/') {
+            Ok(builder.with_config(Key::ContainerCredentialsRelativeUri, path))
+        } else {
+            Err(BackupError::Variable(
                 RELATIVE_URI_VAR,
                 "must begin with a slash",
-            )),
+            ))
         };
     }
     if let Some(url) = environment("AWS_CONTAINER_CREDENTIALS_FULL_URI") {
@@ -156,14 +157,14 @@ fn read_profile(path: &Path, profile: &str) -> Result<Arc<AwsCredential>, Backup
 }
 
 async fn fetch_role_credentials(role: &AwsCredentialProvider) -> io::Result<Arc<AwsCredential>> {
-    let keys = role
-        .get_credential()
-        .await
-        .map_err(|error| match is_request_error(&error) {
-            true => classify_error(error),
+    let keys = role.get_credential().await.map_err(|error| {
+        if is_request_error(&error) {
+            classify_error(error)
+        } else {
             // The token file is missing, or the response contains no credentials.
-            false => io::Error::new(ErrorKind::PermissionDenied, classify_error(error)),
-        })?;
+            io::Error::new(ErrorKind::PermissionDenied, classify_error(error))
+        }
+    })?;
     let token = keys.token.as_deref().unwrap_or_default();
     check_header_value(
         "the access key or session token",
@@ -184,9 +185,10 @@ impl CredentialProvider for Credentials {
                 .map_err(|error| io::Error::new(ErrorKind::PermissionDenied, error.to_string())),
             Credentials::Role(role) => fetch_role_credentials(role).await.map_err(|error| {
                 // An error from the credentials service must not be mistaken for one from the bucket.
-                let kind = match is_rejection(&error) {
-                    true => ErrorKind::PermissionDenied,
-                    false => ErrorKind::Other,
+                let kind = if is_rejection(&error) {
+                    ErrorKind::PermissionDenied
+                } else {
+                    ErrorKind::Other
                 };
                 io::Error::new(
                     kind,

@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use kvstore::bolt::files::{exists, remove_if_exists, sync_parent};
 
-use super::{Bucket, Content, OBJECTS_MAX, Sink, Visitor};
+use super::{Bucket, Content, MAX_OBJECTS, Sink, Visitor};
 use crate::name::{HistoryId, Name};
 
 /// A history's directories, outermost first.
@@ -41,11 +41,12 @@ impl DirBucket {
         let device = fs::metadata(self.root.join("."))?.dev();
         let is_mounted =
             fs::metadata(self.root.join("..")).is_ok_and(|parent| parent.dev() != device);
-        match self.was_mounted.fetch_or(is_mounted, Relaxed) && !is_mounted {
-            true => Err(io::Error::other(
+        if self.was_mounted.fetch_or(is_mounted, Relaxed) && !is_mounted {
+            Err(io::Error::other(
                 "the backup directory's volume is no longer mounted",
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 
@@ -66,7 +67,7 @@ impl DirBucket {
         };
         let name = |file: DirEntry| Name::parse(&format!("{dir}{}", file.file_name().display()));
         let names = files.filter_map(|file| file.map(name).transpose());
-        names.take(OBJECTS_MAX + 1).collect()
+        names.take(MAX_OBJECTS + 1).collect()
     }
 
     /// Lists one history, and returns whether to continue listing.

@@ -23,7 +23,7 @@ use object_store::{
 use quick_xml::{Reader, escape::unescape, events::Event};
 
 /// Maximum length of an error message, which could otherwise include an entire error page.
-const TEXT_CHARS_MAX: usize = 500;
+const MAX_TEXT_CHARS: usize = 500;
 
 pub(super) fn classify_error(error: Error) -> io::Error {
     let response = find_cause::<RetryError>(&error)
@@ -54,7 +54,7 @@ pub(super) fn classify_error(error: Error) -> io::Error {
         (ErrorKind::Other, error.to_string())
     };
     let text = text.replace(char::is_control, " ");
-    io::Error::new(kind, text.chars().take(TEXT_CHARS_MAX).collect::<String>())
+    io::Error::new(kind, text.chars().take(MAX_TEXT_CHARS).collect::<String>())
 }
 
 /// Whether the same request would fail again, unless the settings or the bucket change.

@@ -34,14 +34,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const INACTIVITY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Minimum supported upload speed, in bytes per second. It determines how long to wait for a response, because the
 /// server sends nothing until it has received the whole body.
-const UPLOAD_RATE_MIN: u64 = 70_000;
+const MIN_UPLOAD_RATE: u64 = 70_000;
 /// Additional time allowed for the server to complete a multipart upload.
 const MULTIPART_COMPLETION_TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout for a request and its response, which may share a slow link with other requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long an idle connection remains eligible for reuse. This is shorter than the idle timeout of servers.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-const RESPONSE_BYTES_MAX: usize = 16 << 20;
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 type Connection = SendRequest<HttpRequestBody>;
 type BoxError = Box<dyn Error + Send + Sync>;
@@ -167,12 +167,13 @@ impl HttpService for Client {
         let mut connection =
             connection.map_err(|_| http_error(HttpErrorKind::Connect, &url, &reason))??;
         let response = with_timeout(REQUEST_TIMEOUT, exchange(&mut connection, request)).await;
-        let response = response
-            .flatten()
-            .map_err(|error| match error.is::<ResponseTimeout>() {
-                true => http_error(HttpErrorKind::Timeout, &url, &error),
-                false => http_error(HttpErrorKind::Request, &url, &error),
-            })?;
+        let response = response.flatten().map_err(|error| {
+            if error.is::<ResponseTimeout>() {
+                http_error(HttpErrorKind::Timeout, &url, &error)
+            } else {
+                http_error(HttpErrorKind::Request, &url, &error)
+            }
+        })?;
         if let Some(idle) = &self.idle {
             idle.lock().push(IdleConnection {
                 url,
@@ -198,14 +199,14 @@ async fn exchange(
     if request.method() == Method::POST && bytes > 0 {
         inactivity_timeout += MULTIPART_COMPLETION_TIMEOUT;
     }
-    let upload_time = Duration::from_secs(bytes / UPLOAD_RATE_MIN);
+    let upload_time = Duration::from_secs(bytes / MIN_UPLOAD_RATE);
     let response = with_timeout(
         inactivity_timeout + upload_time,
         connection.send_request(request),
     )
     .await??;
     let (mut head, body) = response.into_parts();
-    let mut body = Limited::new(body, RESPONSE_BYTES_MAX);
+    let mut body = Limited::new(body, MAX_RESPONSE_BYTES);
     let mut content = Vec::new();
     while let Some(frame) = with_timeout(inactivity_timeout, body.frame()).await? {
         content.extend_from_slice(&frame?.into_data().unwrap_or_default());

@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// Number of retries per request. The sender and the commands retry persistent failures themselves.
-const RETRIES_MAX: usize = 3;
+const MAX_RETRIES: usize = 3;
 /// Pause before an object is written again. Google Cloud Storage and Cloudflare R2 allow only one write per second to
 /// the same object name.
 const REWRITE_DELAY: Duration = Duration::from_millis(1100);
@@ -107,11 +107,11 @@ impl S3 {
                  prefix; set AWS_VIRTUAL_HOSTED_STYLE_REQUEST to true if that host is the bucket's own address \
                   (BUCKET.s3.example.com), or to false if the bucket name belongs in the URL path"
             );
-            let store = builder_with_retries(RETRIES_MAX).with_virtual_hosted_style_request(true);
+            let store = builder_with_retries(MAX_RETRIES).with_virtual_hosted_style_request(true);
             listing_fallback = Some((build(store)?, root));
         }
         Ok(S3 {
-            stores: stores(builder_with_retries(RETRIES_MAX))?,
+            stores: stores(builder_with_retries(MAX_RETRIES))?,
             without_retries: stores(builder_with_retries(0))?,
             accepted_headers: AtomicUsize::new(0),
             root: settings.root.clone(),
@@ -128,21 +128,24 @@ impl S3 {
         content: Content<'_>,
     ) -> io::Result<bool> {
         let is_info = matches!(name, Name::Info(_));
-        let stores = match is_info {
-            true => &self.without_retries,
-            false => &self.stores,
+        let stores = if is_info {
+            &self.without_retries
+        } else {
+            &self.stores
         };
-        let store = match headers.has_checksum {
-            true => &stores.with_checksum,
-            false => &stores.plain,
+        let store = if headers.has_checksum {
+            &stores.with_checksum
+        } else {
+            &stores.plain
         };
-        let mode = match headers.is_conditional {
-            true => PutMode::Create,
-            false => PutMode::Overwrite,
+        let mode = if headers.is_conditional {
+            PutMode::Create
+        } else {
+            PutMode::Overwrite
         };
         let path = join_path(&self.root, name);
         let mut attempt = || upload(&self.runtime, store, &path, mode.clone(), bytes, content);
-        for _ in 0..RETRIES_MAX {
+        for _ in 0..MAX_RETRIES {
             match attempt() {
                 // This response guarantees that nothing was stored, so retrying is safe.
                 Err(error) if is_info && error.kind() == ErrorKind::ResourceBusy => {}

@@ -12,13 +12,13 @@ use object_store::{
 use super::{Content, runtime::Runtime};
 
 /// Objects up to this size are uploaded in a single request.
-const PART_BYTES_MIN: usize = 8 << 20;
+const MIN_PART_BYTES: usize = 8 << 20;
 /// S3 allows 10 000 parts. The rest is a margin for incompressible data, which grows slightly when it is sealed.
-const PARTS_MAX: u64 = 9000;
+const MAX_PARTS: u64 = 9000;
 
 /// The part size for an object of about this size.
 fn part_bytes(expected_bytes: u64) -> usize {
-    (expected_bytes.div_ceil(PARTS_MAX) as usize).max(PART_BYTES_MIN)
+    (expected_bytes.div_ceil(MAX_PARTS) as usize).max(MIN_PART_BYTES)
 }
 
 /// Uploads an object and returns whether it is new. `mode` does not apply to multipart uploads.
@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn multipart_upload_parts_grow_only_to_stay_within_10_000_parts() {
-        assert_eq!(part_bytes(64 << 30), PART_BYTES_MIN);
+        assert_eq!(part_bytes(64 << 30), MIN_PART_BYTES);
         for bytes in [0, 70 << 30, 78 << 30, 79 << 30, 1 << 40] {
             let sealed: u64 = bytes + bytes / 20;
             assert!(sealed.div_ceil(part_bytes(bytes) as u64) <= 10_000);

@@ -46,8 +46,9 @@ pub(super) fn read_bool(
 
 /// Checks that a value is valid in an HTTP header, because `object_store` panics if it is not.
 pub(super) fn check_header_value(name: &'static str, value: String) -> Result<String, BackupError> {
-    match value.bytes().all(|byte| byte.is_ascii_graphic()) {
-        true => Ok(value),
-        false => Err(BackupError::InvalidHeaderValue(name)),
+    if value.bytes().all(|byte| byte.is_ascii_graphic()) {
+        Ok(value)
+    } else {
+        Err(BackupError::InvalidHeaderValue(name))
     }
 }

@@ -19,7 +19,7 @@ use crate::{
 /// A segment of this size is sent immediately.
 const SEGMENT_BYTES: usize = 4 << 20;
 /// Maximum size of a record's length prefix.
-const PREFIX_BYTES_MAX: usize = 10;
+const MAX_PREFIX_BYTES: usize = 10;
 
 /// A contiguous sequence of entries. Each run becomes one history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -84,7 +84,7 @@ impl Queue {
         let record = Record::new(entry, outcome, unix_ms((self.clock)()));
         let state = &mut *self.state.lock();
         debug_assert_eq!(entry.index, state.last_index + 1);
-        if state.bytes + record.encoded_len() + PREFIX_BYTES_MAX > MAX_SEGMENT_BYTES {
+        if state.bytes + record.encoded_len() + MAX_PREFIX_BYTES > MAX_SEGMENT_BYTES {
             self.start_run(state, entry.index);
             let error = "the upload queue is full; dropping the queued entries and restarting the backup from a new snapshot";
             return self.failures.report(Reason::Overflow, &error);

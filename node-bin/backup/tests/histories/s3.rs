@@ -191,14 +191,15 @@ async fn gcs_or_ceph_ignoring_if_none_match_with_a_rate_limit_round_trips() {
 async fn r2_with_a_rate_limit_and_rejected_part_checksums_round_trips() {
     let service = Arc::<MockS3>::default();
     let mut limit = limit_to_one_write_per_second("TooManyRequests");
-    service.intercept(
-        move |request| match request.query.contains_key("partNumber") {
-            true => request
+    service.intercept(move |request| {
+        if request.query.contains_key("partNumber") {
+            request
                 .has_header(CHECKSUM)
-                .then(|| error_response(501, "NotImplemented")),
-            false => limit(request),
-        },
-    );
+                .then(|| error_response(501, "NotImplemented"))
+        } else {
+            limit(request)
+        }
+    });
     round_trip(large_member(), &service, CREDENTIALS).await;
     assert!(last_headers(&service)[0]);
 }
@@ -207,12 +208,16 @@ async fn r2_with_a_rate_limit_and_rejected_part_checksums_round_trips() {
 async fn b2_rejects_if_none_match_and_either_requires_or_rejects_the_checksum() {
     for has_lock in [true, false] {
         let service = Arc::<MockS3>::default();
-        service.intercept(move |request| match has_lock {
-            _ if request.has_header(IF_NONE_MATCH) => Some(error_response(501, "NotImplemented")),
-            true => require_checksum(request),
-            false => request
-                .has_header(CHECKSUM)
-                .then(|| error_response(400, "InvalidArgument")),
+        service.intercept(move |request| {
+            if request.has_header(IF_NONE_MATCH) {
+                Some(error_response(501, "NotImplemented"))
+            } else if has_lock {
+                require_checksum(request)
+            } else {
+                request
+                    .has_header(CHECKSUM)
+                    .then(|| error_response(400, "InvalidArgument"))
+            }
         });
         round_trip(small_member(), &service, CREDENTIALS).await;
         assert_eq!(last_headers(&service), [false, has_lock]);

@@ -38,11 +38,10 @@ fn check_validity(validity: Validity, now: f64) -> Option<(Level, String, [f64; 
 
 /// Returns what fails when the certificate given by `flag` is invalid, and how to renew it.
 fn explain(flag: &str, member: &Member) -> (&'static str, String) {
-    let effect = match flag.starts_with("peer-") {
-        true => {
-            "Every new peer connection needs it, so the member would be cut off after a restart."
-        }
-        false => "Every new client connection needs it.",
+    let effect = if flag.starts_with("peer-") {
+        "Every new peer connection needs it, so the member would be cut off after a restart."
+    } else {
+        "Every new client connection needs it."
     };
     let step = match flag.strip_suffix("cert-file") {
         Some(prefix) => format!(
@@ -50,9 +49,10 @@ fn explain(flag: &str, member: &Member) -> (&'static str, String) {
              `kubeadm certs renew all`."
         ),
         None => {
-            let restart = match member.is_node_bin() {
-                true => "",
-                false => " Upstream etcd only reads this file at startup.",
+            let restart = if member.is_node_bin() {
+                ""
+            } else {
+                " Upstream etcd only reads this file at startup."
             };
             format!(
                 "Add a new CA to the `--{flag}` file on every member, then reissue all certificates from it.{restart}"

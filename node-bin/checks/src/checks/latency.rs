@@ -253,27 +253,29 @@ pub(super) fn apply_lag(cluster: &Cluster, collector: &mut Collector) {
             let has_synced = window
                 .events(|reading| Some(&reading.fsync))
                 .is_none_or(|syncs| syncs.count > 0.0);
-            let (cause, step) = match window
+            let (cause, step) = if window
                 .now
                 .snapshots_in_flight
-                .is_some_and(|count| count > 0.0)
-            {
-                true => (
+                .is_some_and(|count| count > 0.0) {
+                (
                     "It is receiving a snapshot.",
                     "Wait for the snapshot to finish, and do not restart any member in the meantime.",
-                ),
-                false if window.now.kind.is_none() => (
+                )
+            } else if window.now.kind.is_none() {
+                (
                     "Its metrics are needed to tell whether the network or the disk is the cause.",
                     "Pass its metrics URL with `etcdctl doctor --metrics-urls`, or check its log.",
-                ),
-                false if has_synced => (
+                )
+            } else if has_synced {
+                (
                     "It is still writing to its WAL.",
                     "Check its log for a long-running request.",
-                ),
-                false => (
+                )
+            } else {
+                (
                     "It has not completed a WAL fsync either, so its disk is probably hung.",
                     "Look for disk errors (`dmesg`). Repair the disk or replace the member.",
-                ),
+                )
             };
             let remaining = cluster.snapshot_bytes_remaining(member);
             let remaining = remaining.map(|bytes| format!(" The leader has {} left to send.", size(bytes)));

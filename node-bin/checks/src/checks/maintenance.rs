@@ -128,15 +128,16 @@ fn continuous_backup(cluster: &Cluster, collector: &mut Collector) -> bool {
     });
     let backup_members: Vec<_> = backup_members.collect();
     for (member, now, covered_until) in &backup_members {
-        let (age, state) = match *covered_until > 0.0 {
-            true => (
+        let (age, state) = if *covered_until > 0.0 {
+            (
                 now.at - covered_until,
                 "The backup contains no writes from the last",
-            ),
-            false => (
+            )
+        } else {
+            (
                 now.uptime().unwrap_or(0.0),
                 "It has not stored a base snapshot in",
-            ),
+            )
         };
         if age > limits::BACKUP_LAG {
             collector

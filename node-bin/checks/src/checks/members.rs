@@ -188,11 +188,14 @@ pub(super) fn unhealthy(cluster: &Cluster, collector: &mut Collector) {
                 return Some(());
             }
         };
-        let effect = match now.is_behind {
-            true => "It has fallen behind the other members, so client requests are delayed or rejected.",
-            false if now.fault.as_deref() == Some("damaged") => "Reads and snapshots that touch the corrupt data fail.",
-            false if now.fault.as_deref() == Some("diverged") => "Reads from it may return wrong data.",
-            false => "It still has all data and serves reads.",
+        let effect = if now.is_behind {
+            "It has fallen behind the other members, so client requests are delayed or rejected."
+        } else if now.fault.as_deref() == Some("damaged") {
+            "Reads and snapshots that touch the corrupt data fail."
+        } else if now.fault.as_deref() == Some("diverged") {
+            "Reads from it may return wrong data."
+        } else {
+            "It still has all data and serves reads."
         };
         collector
             .add_member_finding(Problem, member, summary)
@@ -207,9 +210,10 @@ pub(super) fn unstarted(cluster: &Cluster, collector: &mut Collector) {
     let any_self_heals = any_self_heals(cluster);
     let has_leader = cluster.has_leader();
     for member in cluster.members.iter().filter(|member| member.is_unstarted) {
-        let effect = match member.is_learner {
-            true => "It counts toward the learner limit.",
-            false => "It counts toward the quorum size.",
+        let effect = if member.is_learner {
+            "It counts toward the learner limit."
+        } else {
+            "It counts toward the quorum size."
         };
         let finding = collector
             .add_member_finding(Warning, member, "was added but has never started")
@@ -218,12 +222,13 @@ pub(super) fn unstarted(cluster: &Cluster, collector: &mut Collector) {
             finding.add_step("A self-healing member looks like this until it has received the data. First check the log \
              of the member at that peer URL.");
         }
-        finding.add_step(match has_leader {
-            true => format!(
+        finding.add_step(if has_leader {
+            format!(
                 "Start it, or remove it: `etcdctl member remove {}`.",
                 member.id
-            ),
-            false => "Start it. It cannot be removed while the cluster has no quorum.".into(),
+            )
+        } else {
+            "Start it. It cannot be removed while the cluster has no quorum.".into()
         });
     }
 }

@@ -64,11 +64,10 @@ pub(super) fn quorum(cluster: &Cluster, collector: &mut Collector) {
             .filter(|voter| !voter.is_unstarted && !voter.responds());
         let quorum_may_be_elsewhere = unresponsive.count() >= majority;
         let missing = list(missing.iter().map(|member| &member.name));
-        let summary = match quorum_may_be_elsewhere {
-            true => {
-                "no quorum is reachable from here, and the members that respond cannot accept writes"
-            }
-            false => "the cluster has no quorum and cannot accept writes",
+        let summary = if quorum_may_be_elsewhere {
+            "no quorum is reachable from here, and the members that respond cannot accept writes"
+        } else {
+            "the cluster has no quorum and cannot accept writes"
         };
         let finding = collector.add_finding(Problem, summary).explain(counts);
         if running.len() >= majority {
@@ -177,9 +176,10 @@ pub(super) fn elections(cluster: &Cluster, collector: &mut Collector) {
     let per_quarter_hour = |seconds: f64, changes: f64| changes / (seconds / QUARTER_HOUR).max(1.0);
     let rated_spans = spans.into_iter().enumerate().filter_map(|(index, span)| {
         let (member, seconds, changes) = span?;
-        let level = match index == 0 || seconds <= QUARTER_HOUR {
-            true => Level::problem_if(per_quarter_hour(seconds, changes) >= limits::ELECTIONS),
-            false => Hint,
+        let level = if index == 0 || seconds <= QUARTER_HOUR {
+            Level::problem_if(per_quarter_hour(seconds, changes) >= limits::ELECTIONS)
+        } else {
+            Hint
         };
         Some((level, member, seconds, changes))
     });

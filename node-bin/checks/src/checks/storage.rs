@@ -67,11 +67,12 @@ pub(super) fn space_alarm(cluster: &Cluster, collector: &mut Collector) {
         "has reached its quota",
         |finding| {
             finding.explain("The NOSPACE alarm is active, so the cluster rejects puts.");
-            match add_shrink_steps(finding, cluster) {
-            true => finding.add_step("The members then clear the alarm automatically. An alarm that was raised manually \
-                stays active until you run `etcdctl alarm disarm`."),
-            false => finding.add_step(DISARM_STEP),
-        };
+            if add_shrink_steps(finding, cluster) {
+                finding.add_step("The members then clear the alarm automatically. An alarm that was raised manually \
+                stays active until you run `etcdctl alarm disarm`.")
+            } else {
+                finding.add_step(DISARM_STEP)
+            };
         },
     );
 }

@@ -1,6 +1,6 @@
 //! Connects the backup sender for `--backup-url` to the member.
 
-use std::{env, fs, future, sync::Arc, time::SystemTime};
+use std::{env, future, sync::Arc, time::SystemTime};
 
 use kvstore::{SharedRecorder, salvage::EntryOutcome};
 use node_backup::{BackupError, Destination, Info, Queue, Sender, SenderOptions};

@@ -21,7 +21,7 @@ use node_member_core::{
     readiness::ReadinessGate,
     request::id::RequestIds,
     server::RunningMember,
-    state_machine::{FOLLOWUPS_MAX, Followup, KvStateMachine, StateMachineOptions},
+    state_machine::{Followup, KvStateMachine, MAX_FOLLOWUPS, StateMachineOptions},
 };
 use node_telemetry::metrics::{Metrics, ServerMetrics};
 use tokio::sync::{Notify, mpsc};
@@ -84,7 +84,7 @@ impl Raft {
         let Recovered { config, ids, .. } = &recovered;
         let reader = store.reader();
         let watch_hub = store.watch_hub();
-        let (followup_sender, followups) = mpsc::channel(FOLLOWUPS_MAX);
+        let (followup_sender, followups) = mpsc::channel(MAX_FOLLOWUPS);
         let leases = Arc::new(LeaseTimers::new(
             config.election_timeout(),
             config.features.in_effect(&features::LEASE_CHECKPOINT),

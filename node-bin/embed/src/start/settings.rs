@@ -35,7 +35,7 @@ use transport_http::{SnapDir, TransportConfig, net::Connector};
 
 /// Lower bound for the disk stall threshold. A healthy disk may need this long for a write, however short the election
 /// timeout is.
-const DISK_STALL_MIN: Duration = Duration::from_secs(1);
+const MIN_DISK_STALL: Duration = Duration::from_secs(1);
 /// Each Raft buffer is limited to `1 / RAFT_BUFFER_DIVISOR` of the container's memory, but never to less than
 /// `MIN_RAFT_BUFFER_BYTES`.
 const RAFT_BUFFER_DIVISOR: u64 = 16;
@@ -111,9 +111,9 @@ pub(super) fn node_config(config: &Config, ids: Metadata, recorder: SharedRecord
     node.snapshot_count = config.snapshot_count;
     node.catch_up_entries = config.snapshot_catchup_entries;
     // This is the limit for urgent proposals. The member rejects other proposals at a smaller gap.
-    node.commit_gap_max = limits::URGENT_APPLY_GAP_MAX;
+    node.commit_gap_max = limits::MAX_URGENT_APPLY_GAP;
     node.request_timeout = config.request_timeout();
-    node.disk_stall_max = config.election_timeout().max(DISK_STALL_MIN);
+    node.disk_stall_max = config.election_timeout().max(MIN_DISK_STALL);
     if let Some(buffer_bytes) = raft_buffer_bytes() {
         // All entries since the last snapshot are held in memory, so scale the snapshot threshold and the buffers to
         // the memory limit.
@@ -131,7 +131,7 @@ pub(super) fn node_config(config: &Config, ids: Metadata, recorder: SharedRecord
     node
 }
 
-/// Builds a member's gRPC services. Streaming RPCs are closed when `stop` is cancelled.
+/// Builds a member's gRPC services. Streaming RPCs are closed when `stop` is canceled.
 pub(super) fn services(
     member: &Arc<RunningMember>,
     recorder: &SharedRecorder,

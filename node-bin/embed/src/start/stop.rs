@@ -123,9 +123,10 @@ impl Running {
                 Ok(result) => return result,
             }
         }
-        match failed_transferees.is_empty() {
-            true => Ok(None),
-            false => Err(ServerError::TimeoutLeaderTransfer),
+        if failed_transferees.is_empty() {
+            Ok(None)
+        } else {
+            Err(ServerError::TimeoutLeaderTransfer)
         }
     }
 }

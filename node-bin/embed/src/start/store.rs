@@ -33,7 +33,7 @@ use transport_http::SnapDir;
 use super::{StartError, failure_log, running::report_shutdown};
 
 /// Hashing reads the whole database at every compaction. Above this size, it is only done for `CompactHashCheck`.
-const HASHED_BYTES_MAX: u64 = 256 << 20;
+const MAX_HASHED_BYTES: u64 = 256 << 20;
 
 /// Opens a store that has passed [`check`], and reconciles it with the WAL and the flags. Blocks, because it reads every
 /// row once.
@@ -52,7 +52,7 @@ pub(super) fn open(
     let id = log.metadata().node_id;
     store.defer_reads(move |request| RequestIds::is_of(id, request));
     if !config.features.in_effect(&features::COMPACT_HASH_CHECK) {
-        store.hash_compactions_up_to(HASHED_BYTES_MAX);
+        store.hash_compactions_up_to(MAX_HASHED_BYTES);
     }
     history::note_start(config, &stored).map_err(|source| OpenError::Io {
         doing: format!("writing to {}", config.snap_dir().display()),

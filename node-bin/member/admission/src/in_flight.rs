@@ -115,7 +115,7 @@ pub struct InFlightOptions {
     /// How long the proposal queue may make no progress before proposals are rejected.
     #[doc(alias = "timeout")]
     pub wait_timeout: Duration,
-    /// How long a client may go without reading or sending before its request is cancelled. This applies only while
+    /// How long a client may go without reading or sending before its request is canceled. This applies only while
     /// other clients are waiting.
     pub stall: Duration,
 }
@@ -139,7 +139,7 @@ impl InFlightOptions {
             Kind::Arrived => (self.bytes / 4, long_timeout),
             Kind::Request | Kind::Retained | Kind::Response => (self.bytes / 16, long_timeout),
             Kind::Proposal => (self.window().bytes(), self.wait_timeout),
-            Kind::UrgentProposal => (window::BYTES_MIN, self.wait_timeout),
+            Kind::UrgentProposal => (window::MIN_BYTES, self.wait_timeout),
             Kind::Scan => (cores.div_ceil(2) * CHUNK_BYTES, long_timeout),
             _ => (cores * CHUNK_BYTES, long_timeout),
         };
@@ -310,9 +310,10 @@ impl Account {
     /// Whether the account would immediately be granted a permit of any size.
     pub fn has_capacity(&self, kind: Kind) -> bool {
         let free = self.0.budget.free(kind);
-        match MEMORY_KINDS.contains(&kind) {
-            true => self.held(kind).load(Relaxed) / FREE_FACTOR < free,
-            false => free > 0,
+        if MEMORY_KINDS.contains(&kind) {
+            self.held(kind).load(Relaxed) / FREE_FACTOR < free
+        } else {
+            free > 0
         }
     }
 
@@ -342,9 +343,10 @@ impl Account {
     /// The size of the next chunk of a large response. This is how much memory a stream holds if its client stops
     /// reading.
     pub fn chunk_bytes(&self) -> usize {
-        match self.held(Kind::Response).load(Relaxed) > QUEUED_BYTES || self.is_under_pressure() {
-            true => 2 * SMALL_BYTES,
-            false => CHUNK_BYTES,
+        if self.held(Kind::Response).load(Relaxed) > QUEUED_BYTES || self.is_under_pressure() {
+            2 * SMALL_BYTES
+        } else {
+            CHUNK_BYTES
         }
     }
 
@@ -370,9 +372,10 @@ impl Account {
     /// # Errors
     /// Returns `TooManyRequests` if the queue makes no progress for too long.
     pub async fn wait_for_capacity(&self) -> Result<()> {
-        match self.may_respond() {
-            true => Ok(()),
-            false => Acquire::for_capacity(self, Kind::Response).await.map(drop),
+        if self.may_respond() {
+            Ok(())
+        } else {
+            Acquire::for_capacity(self, Kind::Response).await.map(drop)
         }
     }
 

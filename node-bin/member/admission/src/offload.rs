@@ -2,7 +2,7 @@
 //!
 //! The threads that serve sockets must not run long computations or block on the disk, so that work is offloaded here.
 //!
-//! Invariants: the number of concurrent long reads is bounded, and a read stops as soon as its request is cancelled.
+//! Invariants: the number of concurrent long reads is bounded, and a read stops as soon as its request is canceled.
 //! Some threads always remain available for computations, even if reads are blocked on the disk. Permits are awaited in
 //! spawned tasks rather than in response streams. A stream is not polled while its client is not reading, so it would
 //! hold on to any permit that it was granted during that time.
@@ -212,7 +212,7 @@ impl DiskThreads {
     ) -> Result<T> {
         let pool = self.pool.clone();
         let permits = Arc::clone(&self.permits);
-        // The thread owns the permit, because it may stay blocked after the request is cancelled.
+        // The thread owns the permit, because it may stay blocked after the request is canceled.
         let start = move |permit: OwnedSemaphorePermit| {
             joined(pool.spawn_blocking(move || {
                 let _permit = permit;
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_cancelled_read_stops_immediately() {
+    async fn a_canceled_read_stops_immediately() {
         let offload = Offload::start().unwrap();
         let (store, range) = store(1000);
         let (started_tx, started_rx) = mpsc::channel();
@@ -411,7 +411,7 @@ mod tests {
             let _ = release_rx.recv();
         });
         locked_rx.recv().unwrap();
-        // Each request is cancelled, as happens when a client's deadline expires.
+        // Each request is canceled, as happens when a client's deadline expires.
         for client in 1..=10 * threads {
             let disk = Arc::clone(&disk);
             let count = Arc::clone(&started);
@@ -431,7 +431,7 @@ mod tests {
             }
         }
         assert_eq!(timeout(DEADLINE, offload.compute(|| 7)).await, Ok(Ok(7)));
-        // The tasks of the cancelled requests finish in the background.
+        // The tasks of the canceled requests finish in the background.
         while offload.disk.runtime.metrics().num_alive_tasks() > 0 {
             tokio::task::yield_now().await;
         }

@@ -2,7 +2,7 @@
 //!
 //! At most half of the cores hash concurrently, and further requests wait in FIFO order. Invariant: both the queue
 //! length and the waiting time are bounded. A hash that has started runs to completion even if its request is
-//! cancelled.
+//! canceled.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ use node_member_error::{Result, ServerError};
 use tokio::sync::Semaphore;
 
 /// Maximum number of requests waiting to hash a password.
-const WAITING_MAX: usize = 1000;
+const MAX_WAITING: usize = 1000;
 
 /// Hashes and verifies passwords.
 pub struct Passwords {
@@ -32,7 +32,7 @@ impl Passwords {
             cost,
             timeout,
             permits: Arc::new(Semaphore::new((cores / 2).max(1))),
-            waiting: Arc::new(Semaphore::new(WAITING_MAX)),
+            waiting: Arc::new(Semaphore::new(MAX_WAITING)),
         }
     }
 
@@ -132,7 +132,7 @@ mod tests {
             let passwords = Arc::clone(&passwords);
             tokio::spawn(async move { passwords.hash(&offload, "x".into()).await })
         };
-        let waiters: Vec<_> = (0..WAITING_MAX).map(wait).collect();
+        let waiters: Vec<_> = (0..MAX_WAITING).map(wait).collect();
         while passwords.waiting.available_permits() > 0 {
             tokio::task::yield_now().await;
         }

@@ -22,10 +22,10 @@ const PREFIX_LETTERS: usize = 16;
 
 /// Maximum number of stored tokens, at about 200 bytes each. When the limit is reached, one eighth of the tokens is
 /// evicted, starting with those closest to expiry.
-const TOKENS_MAX: usize = 1 << 20;
+const MAX_TOKENS: usize = 1 << 20;
 
 /// Minimum number of tokens before expired ones are swept.
-const SWEEP_MIN: usize = 1024;
+const MIN_SWEEP: usize = 1024;
 
 /// The tokens that this member accepts.
 pub struct SimpleTokens {
@@ -54,7 +54,7 @@ impl SimpleTokens {
         SimpleTokens {
             created_at: now,
             ttl: if ttl.is_zero() { DEFAULT_TTL } else { ttl },
-            tokens_max: TOKENS_MAX,
+            tokens_max: MAX_TOKENS,
             tokens: RwLock::default(),
         }
     }
@@ -69,7 +69,7 @@ impl SimpleTokens {
     pub fn add(&self, text: Bytes, user: Bytes, now: Instant) {
         let expires_at_ms = AtomicU64::new(self.expiry_ms(now));
         let mut tokens = self.tokens.write();
-        if tokens.by_token.len() >= SWEEP_MIN.max(2 * tokens.len_after_sweep) {
+        if tokens.by_token.len() >= MIN_SWEEP.max(2 * tokens.len_after_sweep) {
             tokens.sweep(self.elapsed_ms(now));
         }
         if tokens.by_token.len() >= self.tokens_max {

@@ -4,7 +4,7 @@
 
 pub mod rules;
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use kvstore::membership::{Member, json};
 use node_config::Url;

@@ -1,6 +1,6 @@
 //! The peer port and its TLS certificates.
 //!
-//! Invariant: a URL is served with TLS if and only if its scheme ends in `s`, and such a URL is never dialled in
+//! Invariant: a URL is served with TLS if and only if its scheme ends in `s`, and such a URL is never dialed in
 //! plaintext.
 
 use std::{sync::Arc, time::Duration};
@@ -54,7 +54,7 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub type MoreEndpoints =
     Arc<dyn Fn(&Method, &str) -> Option<BoxFuture<'static, Response<Bytes>>> + Send + Sync>;
 
-/// The TLS configuration and network for peer connections. Used for accepting and dialling, including the requests made
+/// The TLS configuration and network for peer connections. Used for accepting and dialing, including the requests made
 /// before the transport starts.
 #[derive(Clone)]
 pub struct PeerSecurity {
@@ -122,9 +122,10 @@ impl PeerSecurity {
                     }
                 };
                 async move {
-                    let response = match is_non_blocking {
-                        true => Ok(respond.await),
-                        false => joined(request_tasks.spawn_on(respond, &client_runtime)).await,
+                    let response = if is_non_blocking {
+                        Ok(respond.await)
+                    } else {
+                        joined(request_tasks.spawn_on(respond, &client_runtime)).await
                     };
                     let unavailable = |cause: ServerError| {
                         error(StatusCode::SERVICE_UNAVAILABLE, &cause.to_string())

@@ -104,7 +104,7 @@ impl PrefixLimits {
                 .filter(|put| put.key.starts_with(limit.prefix.as_bytes()));
             for put in matching_puts {
                 let mut before = None;
-                // This can only fail through cancellation, and this reader cannot be cancelled.
+                // This can only fail through cancellation, and this reader cannot be canceled.
                 let _ = reader.for_each_size(KeyInterval::One(&put.key), &mut |_, bytes| {
                     before = Some(bytes);
                 });

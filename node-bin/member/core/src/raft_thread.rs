@@ -96,7 +96,7 @@ impl RaftThread {
         Node::start(config, log, machine, transport).inspect(Node::wait_while_behind)
     }
 
-    /// Serves peer requests until `stop` is cancelled, then stops the thread. Stop the node and the transport first.
+    /// Serves peer requests until `stop` is canceled, then stops the thread. Stop the node and the transport first.
     /// The thread's shutdown is tracked in `tasks`.
     pub fn serve(
         self,

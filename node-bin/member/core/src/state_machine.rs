@@ -38,7 +38,7 @@ use super::{
 
 /// Capacity of the [`Followup`] queue. If it is full, new follow-ups are dropped, and a later entry triggers them
 /// again. One slot is reserved for this member's removal.
-pub const FOLLOWUPS_MAX: usize = 1024;
+pub const MAX_FOLLOWUPS: usize = 1024;
 
 /// What a member must do after an entry was applied, besides responding to the proposer.
 #[derive(Debug)]
@@ -92,7 +92,7 @@ pub struct KvStateMachine {
 }
 
 impl KvStateMachine {
-    /// Wraps an open store. The receiver of `followups` must be drained; its capacity should be [`FOLLOWUPS_MAX`].
+    /// Wraps an open store. The receiver of `followups` must be drained; its capacity should be [`MAX_FOLLOWUPS`].
     pub fn new(
         store: Store,
         options: StateMachineOptions,
@@ -150,9 +150,10 @@ impl KvStateMachine {
             .iter()
             .filter(|member| member.id != self.options.local)
         {
-            match peers.contains(&member.id) {
-                true => self.update_peer(member.id, &member.peer_urls),
-                false => self.add_peer(member.id, &member.peer_urls),
+            if peers.contains(&member.id) {
+                self.update_peer(member.id, &member.peer_urls)
+            } else {
+                self.add_peer(member.id, &member.peer_urls)
             }
         }
     }

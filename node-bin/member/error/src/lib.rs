@@ -93,10 +93,10 @@ pub enum ServerError {
     /// The client's API version is not valid UTF-8.
     #[error("etcdserver: invalid client api version")]
     InvalidClientApiVersion,
-    /// The watch was cancelled.
+    /// The watch was canceled.
     #[error("etcdserver: watch canceled")]
     WatchCanceled,
-    /// The client cancelled the RPC. This error and the next two use grpc-go's messages.
+    /// The client canceled the RPC. This error and the next two use grpc-go's messages.
     #[error("context canceled")]
     Canceled,
     /// The client's deadline passed.

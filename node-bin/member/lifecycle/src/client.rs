@@ -402,12 +402,11 @@ impl ClusterClient {
             .with_retry_timeout(Duration::ZERO)
             .call(request)
             .await;
-        let advice = match is_trusted || self.settings.user_file.is_none() {
-            true => "--self-heal-user-file or the certificate must name a root user",
-            false => {
-                "the password was not sent, because the host is not in --initial-cluster and was not verified by \
+        let advice = if is_trusted || self.settings.user_file.is_none() {
+            "--self-heal-user-file or the certificate must name a root user"
+        } else {
+            "the password was not sent, because the host is not in --initial-cluster and was not verified by \
                  TLS; set --self-heal-cacert"
-            }
         };
         response.map_err(|error| match error.cause() {
             cause if is_auth_error(cause) => make_error(true, &format!("{cause}; {advice}")),

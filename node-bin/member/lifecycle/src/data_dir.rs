@@ -9,7 +9,7 @@ use std::{
     io::{self, Write},
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    time::{Duration, UNIX_EPOCH},
+    time::Duration,
 };
 
 use jiff::Timestamp;
@@ -189,11 +189,12 @@ impl DataDir {
         let is_learner = |metadata: Metadata| {
             (metadata.cluster_id.0, Some(metadata.node_id.0)) == (record.cluster_id, record.new_id)
         };
-        match expected_cluster.is_none_or(|id| id.0 == record.cluster_id)
+        if expected_cluster.is_none_or(|id| id.0 == record.cluster_id)
             && self.wal_metadata()?.is_none_or(is_learner)
         {
-            true => Ok(Some(record)),
-            false => Err(HealError::StaleRecord(self.record_path())),
+            Ok(Some(record))
+        } else {
+            Err(HealError::StaleRecord(self.record_path()))
         }
     }
 
@@ -345,9 +346,10 @@ impl DataDir {
         let log_bytes = 2 * self.segment_bytes;
         let is_on_other_device =
             fs::metadata(&self.wal_dir).is_ok_and(|metadata| metadata.dev() != device);
-        let requirements = match is_on_other_device {
-            true => vec![(dir, database_bytes), (&self.wal_dir, log_bytes)],
-            false => vec![(dir, database_bytes + log_bytes)],
+        let requirements = if is_on_other_device {
+            vec![(dir, database_bytes), (&self.wal_dir, log_bytes)]
+        } else {
+            vec![(dir, database_bytes + log_bytes)]
         };
         for (path, needed) in requirements {
             let sizes = rustix::fs::statvfs(path)

@@ -25,9 +25,9 @@ use transport_http::net::PeerUrl;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A read that takes longer than this is reported as an error.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-const FILE_BYTES_MAX: u64 = 64 << 10;
+const MAX_FILE_BYTES: u64 = 64 << 10;
 /// Maximum number of entries, each of which costs the leader one request per second.
-const ENTRIES_MAX: usize = 64;
+const MAX_ENTRIES: usize = 64;
 
 /// A member as the file describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,8 +77,8 @@ impl MemberList {
                 })?;
                 if !urls.insert(url.clone()) {
                     return Err(format!("line {number} repeats the URL {url}"));
-                } else if urls.len() > ENTRIES_MAX {
-                    return Err(format!("the file has more than {ENTRIES_MAX} entries"));
+                } else if urls.len() > MAX_ENTRIES {
+                    return Err(format!("the file has more than {MAX_ENTRIES} entries"));
                 }
                 match members.iter_mut().find(|member| member.name == name) {
                     Some(member) => member.urls.push(url),
@@ -184,7 +184,7 @@ impl ListFile {
     }
 
     pub(super) async fn read(&self) -> LoadResult {
-        let mut read_future = pin!(read_file(&self.path, FILE_BYTES_MAX));
+        let mut read_future = pin!(read_file(&self.path, MAX_FILE_BYTES));
         let read = match timeout(READ_TIMEOUT, &mut read_future).await {
             Ok(read) => read,
             // Keep waiting for the same read, so that a hung file system blocks only one thread.

@@ -40,11 +40,11 @@ const QUICK_RESTART: Duration = Duration::from_millis(500);
 /// Delay after a failed accept.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Limits on the size of a request head, on concurrent connections, and on the number of remembered peers.
-const HEAD_BYTES_MAX: usize = 8 << 10;
-const CONNECTIONS_MAX: usize = 64;
-const PEERS_MAX: usize = 32;
+const MAX_HEAD_BYTES: usize = 8 << 10;
+const MAX_CONNECTIONS: usize = 64;
+const MAX_PEERS: usize = 32;
 /// How many URLs of each caller are reported to the check of the peers, and how often.
-const URLS_MAX: usize = 4;
+const MAX_URLS: usize = 4;
 const CALLER_REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A stream request from another member.
@@ -136,12 +136,12 @@ impl PassiveListener {
                 return;
             };
             let mut requests = self.requests.lock();
-            if requests.len() < PEERS_MAX || requests.contains_key(&request) {
+            if requests.len() < MAX_PEERS || requests.contains_key(&request) {
                 requests.insert(request, Instant::now());
             }
         };
         connections
-            .for_each_concurrent(CONNECTIONS_MAX, record_request)
+            .for_each_concurrent(MAX_CONNECTIONS, record_request)
             .await;
     }
 
@@ -156,7 +156,7 @@ impl PassiveListener {
             .ok()?;
         let mut head = Vec::with_capacity(1024);
         while !head.ends_with(b"\r\n\r\n") {
-            if head.len() > HEAD_BYTES_MAX || io.read_buf(&mut head).await.ok()? == 0 {
+            if head.len() > MAX_HEAD_BYTES || io.read_buf(&mut head).await.ok()? == 0 {
                 return None;
             }
         }
@@ -239,7 +239,7 @@ pub async fn announce<T>(
                 let requests = listener.recent_requests().into_iter();
                 let callers =
                     requests.filter(|request| Some((request.cluster, request.to)) == own_ids);
-                let urls = callers.flat_map(|request| request.urls.into_iter().take(URLS_MAX));
+                let urls = callers.flat_map(|request| request.urls.into_iter().take(MAX_URLS));
                 check.set_callers(urls.collect());
                 let _ = timeout(CALLER_REPORT_INTERVAL, announcements.changed()).await;
             }

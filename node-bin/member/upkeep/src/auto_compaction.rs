@@ -12,11 +12,11 @@ use std::{
 use node_config::AutoCompaction;
 
 /// Maximum interval between periodic compactions.
-const PERIOD_MAX: Duration = Duration::from_secs(60 * 60);
+const MAX_PERIOD: Duration = Duration::from_secs(60 * 60);
 /// Number of samples per compaction interval.
 const SAMPLES: u32 = 10;
 /// Minimum interval between samples.
-const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(10);
+const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 /// Interval between compactions in revision mode.
 const REVISIONS_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
@@ -51,7 +51,7 @@ impl AutoCompactor {
         let mode = match mode {
             AutoCompaction::Off => return None,
             AutoCompaction::Periodic(period) => {
-                let interval = period.min(PERIOD_MAX);
+                let interval = period.min(MAX_PERIOD);
                 let intervals = period.as_nanos() / sample_interval(interval).as_nanos();
                 Mode::Periodic {
                     interval,
@@ -115,7 +115,7 @@ impl AutoCompactor {
 }
 
 fn sample_interval(interval: Duration) -> Duration {
-    (interval / SAMPLES).max(SAMPLE_INTERVAL_MIN)
+    (interval / SAMPLES).max(MIN_SAMPLE_INTERVAL)
 }
 
 #[cfg(test)]
@@ -205,6 +205,6 @@ mod tests {
         assert_eq!(compactor.sample(now + 600 * MINUTE, 9, true), None);
         let tiny = AutoCompaction::Periodic(Duration::from_nanos(1));
         let compactor = AutoCompactor::new(tiny, now, 0).unwrap();
-        assert_eq!(compactor.pause(), SAMPLE_INTERVAL_MIN);
+        assert_eq!(compactor.pause(), MIN_SAMPLE_INTERVAL);
     }
 }

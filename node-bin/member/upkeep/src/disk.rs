@@ -20,7 +20,7 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The reserve is one eighth of the file system, capped at what etcd needs for its next WAL segment.
 const RESERVE_DIVISOR: u64 = 8;
-const RESERVE_BYTES_MAX: u64 = 64 << 20;
+const MAX_RESERVE_BYTES: u64 = 64 << 20;
 /// A database commit that takes longer than this indicates a hung disk. A large commit takes seconds on a slow disk.
 const COMMIT_STALL_THRESHOLD: Duration = Duration::from_secs(10);
 
@@ -36,7 +36,7 @@ enum FreeSpace {
 
 impl FreeSpace {
     fn classify(space: Space) -> FreeSpace {
-        let reserve = (space.total / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX);
+        let reserve = (space.total / RESERVE_DIVISOR).min(MAX_RESERVE_BYTES);
         match space.free {
             free if free < reserve => FreeSpace::Full,
             free if free < 2 * reserve => FreeSpace::Low,
@@ -104,7 +104,7 @@ impl SpaceProbe {
             let dir = member.config.snap_dir();
             spawn_blocking(move || {
                 let mut volume = volume.unwrap_or_else(|| Volume::new(dir));
-                let space = volume.space(2 * RESERVE_BYTES_MAX).unwrap_or_default();
+                let space = volume.space(2 * MAX_RESERVE_BYTES).unwrap_or_default();
                 (volume, space)
             })
         });

@@ -9,7 +9,7 @@ use std::time::Duration;
 use transport_core::MemberId;
 
 /// How long to wait for peer connections before leaving the election timeout unchanged.
-pub const WAIT_MAX: Duration = Duration::from_secs(5);
+pub const MAX_WAIT: Duration = Duration::from_secs(5);
 
 /// Interval between checks of the peer connections.
 pub const WAIT_STEP: Duration = Duration::from_millis(200);
@@ -43,7 +43,7 @@ pub fn advance(
     if connected > 1 {
         return Advance::Now(election_ticks.saturating_sub(2));
     }
-    if waited < WAIT_MAX {
+    if waited < MAX_WAIT {
         Advance::Later
     } else {
         Advance::Never
@@ -86,7 +86,7 @@ mod tests {
         assert_eq!(advance(false, 10, 1, 0, waited), Advance::Now(9));
         assert_eq!(advance(true, 10, 3, 2, waited), Advance::Now(8));
         assert_eq!(advance(true, 10, 3, 1, waited), Advance::Later);
-        assert_eq!(advance(true, 10, 3, 1, WAIT_MAX), Advance::Never);
+        assert_eq!(advance(true, 10, 3, 1, MAX_WAIT), Advance::Never);
         assert_eq!(advance(false, 10, 3, 2, waited), Advance::Never);
     }
 }

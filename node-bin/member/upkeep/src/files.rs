@@ -7,12 +7,7 @@
 //! Invariants: a rescued copy contains every entry that this member has applied. While the copy is in the data
 //! directory, the member neither bootstraps a cluster nor joins one under an ID that has started before.
 
-use std::{
-    error::Error,
-    path::PathBuf,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{error::Error, path::PathBuf, sync::Arc, time::Duration};
 
 use kvstore::{Reader, offline::SnapshotFile};
 use node_config::Config;
@@ -32,7 +27,7 @@ use tokio::{
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Number of consecutive checks that must find the database missing before the member stops. New writes are safe in the
 /// WAL, so no harm is done if the file is quickly moved back.
-const MISSES_MAX: u32 = 5;
+const MAX_MISSES: u32 = 5;
 /// Timeout for writing the rescued copy, per GiB of the database.
 const RESCUE_TIMEOUT_PER_GIB: Duration = Duration::from_secs(600);
 /// Buffer size for copying.
@@ -43,7 +38,7 @@ const RUNBOOK_ADVICE: &str = "Before you move any files, read node-bin/docs/runb
 /// Stops the Raft node if the database file disappears.
 pub(super) async fn watch(member: Arc<RunningMember>) {
     let mut misses = 0;
-    while misses < MISSES_MAX {
+    while misses < MAX_MISSES {
         sleep(INTERVAL).await;
         let reader = member.reader.clone();
         let is_gone = spawn_blocking(move || reader.file_is_gone()).await;

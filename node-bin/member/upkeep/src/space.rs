@@ -40,7 +40,7 @@ use self::{
     ages::AgesFile,
     largest::largest_prefixes,
     peer_kinds::PeerKinds,
-    rules::{Limits, ROUTINE_DEFRAG_DELAY_MAX, Rules, SpaceUsage, Step},
+    rules::{Limits, MAX_ROUTINE_DEFRAG_DELAY, Rules, SpaceUsage, Step},
 };
 
 /// Interval between checks of the database size.
@@ -91,7 +91,7 @@ pub async fn run(member: Arc<RunningMember>, recorder: SharedRecorder) {
         retained_revisions,
         // Member IDs are hashes, so this spreads the members' delays evenly.
         routine_defrag_delay: Duration::from_secs(
-            member.id().0 % ROUTINE_DEFRAG_DELAY_MAX.as_secs(),
+            member.id().0 % MAX_ROUTINE_DEFRAG_DELAY.as_secs(),
         ),
     };
     upkeep::set_auto_defrag(&recorder, limits.auto_defrag);
@@ -260,23 +260,21 @@ impl SpaceTask {
     /// Creates or removes the marker file that records that this member's NOSPACE alarm was caused by a full database.
     async fn update_marker(&mut self) {
         let is_alarm_active = || self.alarmed_members().contains(&self.member.id());
-        let was_full = match self.was_full {
-            false => is_alarm_active() && self.full_at.is_some(),
+        let was_full = if self.was_full {
             // After a restart, the alarm entry may not have been applied yet.
-            true => {
-                is_alarm_active()
-                    || self.member.wait_linearizable().await.is_err()
-                    || is_alarm_active()
-            }
+            is_alarm_active() || self.member.wait_linearizable().await.is_err() || is_alarm_active()
+        } else {
+            is_alarm_active() && self.full_at.is_some()
         };
         if std::mem::replace(&mut self.was_full, was_full) == was_full {
             return;
         }
         let marker = marker_path(&self.member);
         let write_task = spawn_blocking(move || {
-            match was_full {
-                true => drop(fs::File::create(&marker)?),
-                false => remove_if_exists(&marker)?,
+            if was_full {
+                drop(fs::File::create(&marker)?)
+            } else {
+                remove_if_exists(&marker)?
             }
             sync_parent(&marker)
         });

@@ -56,7 +56,7 @@ pub enum ShutdownReason {
     Fatal(String),
 }
 
-/// Starts the tasks that run until `stop` is cancelled.
+/// Starts the tasks that run until `stop` is canceled.
 pub fn spawn(member: &Arc<RunningMember>, tasks: &TaskTracker, stop: &CancellationToken) {
     let futures: [BoxFuture<'static, ()>; 14] = [
         Box::pin(advance_election(member.clone())),

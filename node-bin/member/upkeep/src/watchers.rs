@@ -10,7 +10,7 @@ use node_admission::offload::Offload;
 use node_member_core::{backend::ServerBackend, error::ServerError};
 use tokio_util::sync::CancellationToken;
 
-/// Serves watchers until `stop` is cancelled. Returns early, with an error, only if the store cannot be read.
+/// Serves watchers until `stop` is canceled. Returns early, with an error, only if the store cannot be read.
 /// Corruption does not end this task: it is reported as a fault of the member, and cancels only the watch streams that
 /// encounter it.
 pub async fn drive(

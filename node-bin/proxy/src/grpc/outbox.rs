@@ -1,6 +1,6 @@
 //! The queue of responses waiting to be sent on a watch stream. Watchers that receive the same events share one buffer.
 //!
-//! Invariant: once the queue exceeds [`BYTES_MAX`], a sender that adds a response must then wait for capacity.
+//! Invariant: once the queue exceeds [`MAX_BYTES`], a sender that adds a response must then wait for capacity.
 
 use std::{
     collections::VecDeque,
@@ -16,7 +16,7 @@ use tokio::sync::{Notify, Semaphore};
 use tonic::Status;
 
 /// A stream with this many bytes queued stops sharing upstream watches with other streams.
-const BYTES_MAX: usize = 8 << 20;
+const MAX_BYTES: usize = 8 << 20;
 /// An unshared upstream watch is not read while this many bytes are queued.
 const READ_AHEAD_BYTES: usize = 1 << 20;
 /// Maximum number of upstream watches with an auth token that stay open while their client is not reading. Any further
@@ -88,7 +88,7 @@ impl Outbox {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.queue.lock().bytes > BYTES_MAX
+        self.queue.lock().bytes > MAX_BYTES
     }
 
     /// Closes the stream once the queued responses have been sent.

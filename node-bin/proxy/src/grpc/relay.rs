@@ -127,9 +127,12 @@ pub(super) async fn run_until_deadline<T>(
     };
     // Check the deadline before each poll. `timeout_at` polls the future first, so it could send a write after the
     // deadline if this process was suspended.
-    let guarded_work = poll_fn(|cx| match Instant::now() < deadline {
-        true => work.poll_unpin(cx),
-        false => Poll::Pending,
+    let guarded_work = poll_fn(|cx| {
+        if Instant::now() < deadline {
+            work.poll_unpin(cx)
+        } else {
+            Poll::Pending
+        }
     });
     let result = timeout_at(deadline, guarded_work).await;
     result.map_err(|_| ServerError::DeadlineExceeded.into())
@@ -170,14 +173,15 @@ fn relay_responses(
     let state = (responses, namespace, path, permit, is_unary);
     stream::try_unfold(state, async |mut state| {
         let (responses, namespace, path, permit, is_estimate) = &mut state;
-        let next = match namespace.changes_responses(path) {
-            false => responses.next_bytes().await.map_err(to_status)?,
-            true => match responses.next_encoded().await.map_err(to_status)? {
+        let next = if namespace.changes_responses(path) {
+            match responses.next_encoded().await.map_err(to_status)? {
                 Some(response) => Some(encode_frame(
                     &namespace.response(path, response).map_err(to_status)?,
                 )),
                 None => None,
-            },
+            }
+        } else {
+            responses.next_bytes().await.map_err(to_status)?
         };
         if std::mem::take(is_estimate)
             && let (Some(permit), Some(&[_, a, b, c, d, ..])) = (permit, next.as_deref())

@@ -113,9 +113,10 @@ impl Queue {
         // A failed write may have left a partial line.
         let mut is_torn = false;
         let mut write = |line: &[u8]| {
-            let result = match is_torn {
-                true => write(&[b"\n", line].concat()),
-                false => write(line),
+            let result = if is_torn {
+                write(&[b"\n", line].concat())
+            } else {
+                write(line)
             };
             is_torn = result.is_err();
             result

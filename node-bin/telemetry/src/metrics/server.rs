@@ -16,10 +16,10 @@ use transport_core::{
 use super::declared::*;
 
 /// Maximum number of client versions that get their own series. Further versions share the label `other`.
-const CLIENT_VERSIONS_MAX: usize = 32;
+const MAX_CLIENT_VERSIONS: usize = 32;
 
 /// Maximum length of a client version string that gets its own series.
-const CLIENT_VERSION_LEN_MAX: usize = 32;
+const MAX_CLIENT_VERSION_LEN: usize = 32;
 
 /// The label value shared by all other client versions.
 const OTHER_VERSION: &str = "other";
@@ -216,7 +216,7 @@ fn version_label<'v>(counters: &[RequestCounter], kind: RequestKind, version: &'
         return version;
     }
     let same_kind = counters.iter().filter(|counter| counter.kind == kind);
-    if same_kind.count() >= CLIENT_VERSIONS_MAX || version.len() > CLIENT_VERSION_LEN_MAX {
+    if same_kind.count() >= MAX_CLIENT_VERSIONS || version.len() > MAX_CLIENT_VERSION_LEN {
         OTHER_VERSION
     } else {
         version
@@ -245,7 +245,7 @@ mod tests {
         let scrape = Scrape::parse(&metrics.render()).unwrap();
         let values: Vec<_> = scrape.values(CLIENT_REQUESTS.name).collect();
         assert!(
-            values.len() <= 2 * (CLIENT_VERSIONS_MAX + 1),
+            values.len() <= 2 * (MAX_CLIENT_VERSIONS + 1),
             "{}",
             values.len()
         );

@@ -28,9 +28,9 @@ const FREQUENCY: u32 = 99;
 const BLOCKLIST: [&str; 5] = ["libc.", "libc-", "libgcc", "libpthread", "ld-linux"];
 /// Maximum number of samples before the profiler's table of stacks is drained. The signal handler writes to a file once
 /// 240 stacks have overflowed the table. With this limit, only about 20 stacks overflow.
-const SAMPLES_MAX: u32 = 4000;
+const MAX_SAMPLES: u32 = 4000;
 /// Maximum number of distinct stacks in a profile. Further stacks are attributed to their innermost function.
-const STACKS_MAX: usize = 10_000;
+const MAX_STACKS: usize = 10_000;
 
 /// The timer and the signal are process-wide, so only one profile can be recorded at a time.
 static RECORDING_LOCK: Mutex<()> = Mutex::new(());
@@ -76,7 +76,7 @@ fn ensure_temp_dir(fallback_dir: Option<&Path>) -> io::Result<()> {
 
 fn sample(duration: Duration, cancel_rx: &Receiver<()>, stacks: &mut Stacks) -> io::Result<()> {
     let cores = thread::available_parallelism().map_or(1, |cores| cores.get() as u32);
-    let max_round = Duration::from_secs(1) * SAMPLES_MAX / (FREQUENCY * cores);
+    let max_round = Duration::from_secs(1) * MAX_SAMPLES / (FREQUENCY * cores);
     let mut remaining = duration;
     while !remaining.is_zero() {
         let builder = ProfilerGuardBuilder::default().frequency(FREQUENCY as i32);
@@ -123,7 +123,7 @@ impl Stacks {
             let names = self.names.entry(address);
             functions.extend_from_slice(names.or_insert_with(|| functions_at(address)));
         }
-        if self.counts.len() >= STACKS_MAX && !self.counts.contains_key(&functions) {
+        if self.counts.len() >= MAX_STACKS && !self.counts.contains_key(&functions) {
             functions.truncate(1);
         }
         functions.shrink_to_fit();
@@ -151,15 +151,15 @@ mod tests {
     fn stacks_beyond_the_limit_are_attributed_to_their_innermost_function() {
         let mut stacks = Stacks::default();
         let named_by_address = |address: usize| (address, vec![address.to_string().into()]);
-        stacks.names = (0..STACKS_MAX + 2).map(named_by_address).collect();
-        for caller in (0..STACKS_MAX + 2).chain([0]) {
+        stacks.names = (0..MAX_STACKS + 2).map(named_by_address).collect();
+        for caller in (0..MAX_STACKS + 2).chain([0]) {
             stacks.add([0, caller].into_iter(), 1);
         }
         let count = |names: &[&str]| {
             let names: Vec<Rc<str>> = names.iter().map(|name| (*name).into()).collect();
             stacks.counts[&names]
         };
-        assert_eq!(stacks.counts.len(), STACKS_MAX + 1);
+        assert_eq!(stacks.counts.len(), MAX_STACKS + 1);
         assert_eq!((count(&["1", "0"]), count(&["1"])), (2, 2));
     }
 }

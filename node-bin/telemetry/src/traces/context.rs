@@ -3,7 +3,7 @@
 use http::HeaderMap;
 
 /// Maximum size of a `tracestate` that is propagated, in bytes.
-const STATE_BYTES_MAX: usize = 512;
+const MAX_STATE_BYTES: usize = 512;
 /// Length of a `traceparent` value: the version, the trace and span IDs and the flags, with dashes between them.
 const TRACEPARENT_LEN: usize = 55;
 
@@ -38,7 +38,7 @@ impl Parent {
             return None;
         }
         let state = metadata.get("tracestate").and_then(|s| s.to_str().ok());
-        let state = state.filter(|state| state.len() <= STATE_BYTES_MAX);
+        let state = state.filter(|state| state.len() <= MAX_STATE_BYTES);
         Some(Parent {
             trace_id,
             span_id: (span_id as u64).to_be_bytes().into(),

@@ -22,7 +22,7 @@ use transport_core::metrics::{Counter, SharedRecorder};
 use transport_http::{UrlError, net::PeerUrl};
 
 use super::{
-    retry::{Failure, REJECTIONS_MAX, requested_delay},
+    retry::{Failure, MAX_REJECTIONS, requested_delay},
     steps::string_attribute,
 };
 use crate::metrics::declared::DROPPED_SPANS;
@@ -30,7 +30,7 @@ use crate::metrics::declared::DROPPED_SPANS;
 /// Batch size in bytes. Collectors accept up to 4 MiB.
 const BATCH_BYTES: usize = 512 << 10;
 /// Queue capacity in bytes. Further spans are dropped.
-const QUEUE_BYTES_MAX: usize = 8 << 20;
+const MAX_QUEUE_BYTES: usize = 8 << 20;
 /// Maximum time that a span waits for its batch to fill.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for connecting to the collector, and for its response.
@@ -61,7 +61,7 @@ impl SpanQueue {
     pub(super) fn push(&self, span: Span) {
         let bytes = span.encoded_len();
         let mut pending = self.pending.lock();
-        if pending.bytes + bytes > QUEUE_BYTES_MAX {
+        if pending.bytes + bytes > MAX_QUEUE_BYTES {
             return self.dropped.increment(1);
         }
         pending.bytes += bytes;
@@ -116,7 +116,7 @@ impl Exporter {
         settings.dial_timeout = EXPORT_TIMEOUT;
         settings.timeout = 2 * EXPORT_TIMEOUT;
         settings.keepalive_time = PING_INTERVAL;
-        settings.request_bytes_max = QUEUE_BYTES_MAX + BATCH_BYTES;
+        settings.request_bytes_max = MAX_QUEUE_BYTES + BATCH_BYTES;
         // Only an invalid address could make this fail, and it has already been parsed.
         let client = Client::new(settings).map_err(|_| UrlError::HostPort(address.into()))?;
         let queue = SpanQueue {
@@ -153,7 +153,7 @@ impl Exporter {
         Arc::clone(&self.queue)
     }
 
-    /// Exports spans until `stop` is cancelled, and then flushes the rest.
+    /// Exports spans until `stop` is canceled, and then flushes the rest.
     pub async fn run(mut self, stop: CancellationToken) {
         let mut is_reachable = true;
         let export_loop = async {
@@ -208,7 +208,7 @@ impl Exporter {
             Failure::Outage => true,
             Failure::Retryable => {
                 self.rejections += 1;
-                self.rejections < REJECTIONS_MAX
+                self.rejections < MAX_REJECTIONS
             }
             Failure::Permanent => false,
         };
@@ -284,15 +284,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_batch_is_sent_again_only_after_a_retryable_status() {
-        const MAX_ATTEMPTS: u32 = 2 * REJECTIONS_MAX;
+        const MAX_ATTEMPTS: u32 = 2 * MAX_REJECTIONS;
         for (code, delay_seconds, expected) in [
             (Code::Unavailable, None, MAX_ATTEMPTS),
-            (Code::Aborted, None, REJECTIONS_MAX),
-            (Code::Cancelled, None, REJECTIONS_MAX),
-            (Code::DataLoss, None, REJECTIONS_MAX),
-            (Code::DeadlineExceeded, None, REJECTIONS_MAX),
-            (Code::OutOfRange, None, REJECTIONS_MAX),
-            (Code::ResourceExhausted, Some(9_u8), REJECTIONS_MAX),
+            (Code::Aborted, None, MAX_REJECTIONS),
+            (Code::Cancelled, None, MAX_REJECTIONS),
+            (Code::DataLoss, None, MAX_REJECTIONS),
+            (Code::DeadlineExceeded, None, MAX_REJECTIONS),
+            (Code::OutOfRange, None, MAX_REJECTIONS),
+            (Code::ResourceExhausted, Some(9_u8), MAX_REJECTIONS),
             (Code::ResourceExhausted, None, 1),
             (Code::InvalidArgument, Some(9), 1),
         ] {
@@ -328,7 +328,7 @@ mod tests {
             name: "x".repeat(1000),
             ..Default::default()
         };
-        let capacity = QUEUE_BYTES_MAX / span.encoded_len();
+        let capacity = MAX_QUEUE_BYTES / span.encoded_len();
         for _ in 0..capacity + 3 {
             queue.push(span.clone());
         }

@@ -7,9 +7,9 @@ use prost::Message;
 
 /// Maximum number of times that a batch may be rejected. A batch that the collector never accepts would otherwise block
 /// all later spans. Attempts during an outage do not count.
-pub(super) const REJECTIONS_MAX: u32 = 6;
+pub(super) const MAX_REJECTIONS: u32 = 6;
 /// Maximum retry delay that a collector can request.
-const DELAY_MAX: Duration = Duration::from_secs(60);
+const MAX_DELAY: Duration = Duration::from_secs(60);
 
 /// What the failure of an export means for its batch.
 #[derive(Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub(super) fn requested_delay(status: &[u8]) -> Option<Duration> {
     let delay = info.retry_delay.unwrap_or_default();
     let seconds = Duration::from_secs(delay.seconds.try_into().unwrap_or_default());
     let fraction = Duration::from_nanos(delay.nanos.try_into().unwrap_or_default());
-    Some(seconds.saturating_add(fraction).min(DELAY_MAX))
+    Some(seconds.saturating_add(fraction).min(MAX_DELAY))
 }
 
 /// The part of `google.rpc.Status` that is not also in the trailers.

@@ -14,7 +14,7 @@ use kvstore::{
 use opentelemetry_proto::tonic::common::v1::{AnyValue, KeyValue, any_value::Value};
 
 /// Maximum length of a string attribute, in bytes.
-const TEXT_BYTES_MAX: usize = 1024;
+const MAX_TEXT_BYTES: usize = 1024;
 
 /// A request whose handling has a span of its own.
 pub trait Step {
@@ -35,7 +35,7 @@ fn attribute(key: &str, value: Value) -> KeyValue {
 
 /// Builds a string attribute. Invalid UTF-8 is replaced, because a collector would reject it.
 pub(super) fn string_attribute(key: &str, value: &[u8]) -> KeyValue {
-    let value = &value[..value.len().min(TEXT_BYTES_MAX)];
+    let value = &value[..value.len().min(MAX_TEXT_BYTES)];
     let value = String::from_utf8_lossy(value).into_owned();
     attribute(key, Value::StringValue(value))
 }

@@ -89,9 +89,10 @@ fn with_auth_the_console_shows_names_only_to_clients_that_may_list_members() {
         tool_output(&[&etcdctl[..], &["user", "add", "root", "--no-password"]].concat());
         tool_output(&[&etcdctl[..], &["auth", "enable"]].concat());
         let list = [&etcdctl[..], &["member", "list"]].concat();
-        match identifies_user {
-            true => tool_output(&list),
-            false => tool_error(&list),
+        if identifies_user {
+            tool_output(&list)
+        } else {
+            tool_error(&list)
         };
         let data = curl.request(&server.url("/console/data"), &as_strs(&certificate));
         let data: serde_json::Value = serde_json::from_str(&data.unwrap().body).unwrap();

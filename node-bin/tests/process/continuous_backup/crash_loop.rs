@@ -1,7 +1,5 @@
 //! Tests the backup of a member that is killed repeatedly.
 
-use std::fs;
-
 use super::{Backup, key_count, wait_until_backed_up};
 use crate::member::{MemberProcess, Ports, command};
 

@@ -6,7 +6,6 @@
 //! Invariant: a signal that the process was started to ignore, for example by `nohup`, stays ignored.
 
 use std::{
-    fs,
     io::{self, IsTerminal},
     process,
     sync::{Arc, Mutex, PoisonError},

@@ -25,7 +25,7 @@ pub const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Default timeout for commands that have none in upstream etcdctl. Also the idle timeout for streams.
 pub const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 /// Connection timeout for `--dial-timeout=0`. It matches grpc-go's timeout for one connection attempt.
-const DIAL_TIMEOUT_MAX: Duration = Duration::from_secs(20);
+const MAX_DIAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Why a request to a member failed.
 #[derive(Debug, thiserror::Error)]
@@ -279,7 +279,7 @@ impl Connection {
             self.insecure_skip_tls_verify,
         );
         // These values apply if the command line sets the dial timeout or the keepalive time to 0.
-        config.dial_timeout = DIAL_TIMEOUT_MAX;
+        config.dial_timeout = MAX_DIAL_TIMEOUT;
         config.keepalive_time = Duration::MAX;
         config.set_time_flags([
             self.dial_timeout,

@@ -11,13 +11,13 @@ const GAP: usize = 2;
 /// Indentation of the continuation lines of a row.
 const INDENT: usize = 8;
 /// Narrower terminals are treated as having this width.
-const WIDTH_MIN: usize = 20;
+const MIN_WIDTH: usize = 20;
 
 /// Returns the terminal's width, or `usize::MAX` if standard output is not a terminal.
 pub fn output_width() -> usize {
     let size = Term::stdout().size_checked();
     size.map_or(usize::MAX, |(_, columns)| {
-        usize::from(columns).max(WIDTH_MIN)
+        usize::from(columns).max(MIN_WIDTH)
     })
 }
 
@@ -126,7 +126,7 @@ mod tests {
         #[test]
         fn arbitrary_names_fit_the_terminal_and_cannot_control_it(
             rows in vec(vec(vec(any::<u8>(), 0..40), 4), 1..4),
-            width in WIDTH_MIN..150,
+            width in MIN_WIDTH..150,
         ) {
             let rows: Vec<Vec<_>> = rows.iter().map(|row| row.iter().map(escaped).collect()).collect();
             for line in (table(&rows, 2, width) + &paragraph(&rows[0].join(" "), width)).lines() {

@@ -87,9 +87,12 @@ fn relax(command: Command, options: &[Arg]) -> Command {
         .filter(|arg| !existing.contains(&arg.get_long()));
     let extra: Vec<Arg> = extra.cloned().collect();
     let is_empty = |variable: &OsStr| env::var_os(variable).is_some_and(|value| value.is_empty());
-    let ignore_empty_env = |arg: Arg| match arg.get_env().is_some_and(is_empty) {
-        true => arg.env(Resettable::Reset),
-        false => arg,
+    let ignore_empty_env = |arg: Arg| {
+        if arg.get_env().is_some_and(is_empty) {
+            arg.env(Resettable::Reset)
+        } else {
+            arg
+        }
     };
     let command = command.args_override_self(true);
     let command = command.args(extra).mut_args(ignore_empty_env);

@@ -8,10 +8,7 @@ mod metrics;
 mod roster;
 mod security;
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, SystemTime},
-};
+use std::time::Duration;
 
 use futures_util::{StreamExt, future::join_all, stream::FuturesOrdered};
 use kvstore::pb::etcdserverpb::{
@@ -19,7 +16,7 @@ use kvstore::pb::etcdserverpb::{
 };
 use node_checks::{
     Alarm, Cluster, Hash, Member, Reading,
-    text::{NAME_CHARS_MAX, list, printable},
+    text::{MAX_NAME_CHARS, list, printable},
 };
 use node_cli::client::Connection;
 use node_client::Error;
@@ -37,7 +34,7 @@ const REPORT_DELAY: Duration = Duration::from_secs(1);
 /// Timeout for a member's response, unless `--command-timeout` is set. It equals etcdctl's dial timeout.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum length of an error message from a member, in characters. Longer messages are truncated.
-const REASON_CHARS_MAX: usize = 300;
+const MAX_REASON_CHARS: usize = 300;
 const MEMBER_LIST_REQUEST: MemberListRequest = MemberListRequest {
     linearizable: false,
 };
@@ -67,7 +64,7 @@ struct Observation<'a> {
 pub fn reason(error: &Error) -> String {
     match error {
         Error::Timeout(None) => "the request timed out".into(),
-        _ => printable(error.cause().to_string(), REASON_CHARS_MAX),
+        _ => printable(error.cause().to_string(), MAX_REASON_CHARS),
     }
 }
 
@@ -90,7 +87,7 @@ impl Observer<'_> {
         let members = members.map(|member| {
             format!(
                 "{} ({})",
-                printable(&member.name, NAME_CHARS_MAX),
+                printable(&member.name, MAX_NAME_CHARS),
                 id(member)
             )
         });
@@ -293,16 +290,17 @@ impl Observer<'_> {
             return None;
         }
         let scrape = self.scrape_at(url, id).await.ok()?;
-        let message = match is_rejected {
-            true if route.is_trusted => reason(error),
-            true => format!(
+        let message = if is_rejected && route.is_trusted {
+            reason(error)
+        } else if is_rejected {
+            format!(
                 "the password is not sent to {} unless it is listed in `--endpoints`, or `--cluster` is set",
                 route.url
-            ),
-            false if scrape.reading.has_leader == Some(false) => {
-                "password authentication needs a leader".into()
-            }
-            false => return None,
+            )
+        } else if scrape.reading.has_leader == Some(false) {
+            "password authentication needs a leader".into()
+        } else {
+            return None;
         };
         Some(Observation::without_status(message, scrape))
     }
@@ -337,7 +335,7 @@ fn add_status(reading: &mut Reading, status: &StatusResponse) {
     reading.is_leader = Some(status.leader == status.header.unwrap_or_default().member_id);
     reading.applied = Some(status.raft_applied_index as f64);
     reading.revision = status.header.map(|header| header.revision as f64);
-    reading.version = Some(printable(&status.version, NAME_CHARS_MAX));
+    reading.version = Some(printable(&status.version, MAX_NAME_CHARS));
     reading.size = Some(status.db_size as f64);
     reading.size_in_use = Some(status.db_size_in_use as f64);
     // etcd 3.5 reports the quota only in its metrics.

@@ -6,7 +6,7 @@ use node_checks::{Cluster, Finding, Level, Member, Report};
 use node_cli::{columns::output_width, output::pluralize, wrap::hanging_indent};
 
 /// Maximum line width. A narrower terminal reduces it.
-const WIDTH_MAX: usize = 100;
+const MAX_WIDTH: usize = 100;
 
 /// Formats the report. `sample_interval` is the interval between the two samples.
 pub(super) fn render(
@@ -213,5 +213,5 @@ fn add_lines(text: &mut String, label: &str, paragraph: &str) {
 }
 
 fn width() -> usize {
-    output_width().min(WIDTH_MAX)
+    output_width().min(MAX_WIDTH)
 }

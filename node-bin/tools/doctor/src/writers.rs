@@ -4,7 +4,7 @@
 use std::{cmp::Reverse, collections::HashMap, fmt::Write};
 
 use kvstore::{
-    grouping::{GROUP_BYTES_MAX, group},
+    grouping::{MAX_GROUP_BYTES, group},
     pb::{
         etcdserverpb::{StatusRequest, WatchCreateRequest},
         mvccpb::KeyValue,
@@ -28,9 +28,9 @@ use super::Diagnosis;
 /// Number of revisions to read.
 const REVISIONS: i64 = 2000;
 /// Maximum number of keys or prefixes that are counted individually. Any further ones are combined in one table row.
-const NAMES_MAX: usize = 100_000;
+const MAX_NAMES: usize = 100_000;
 /// Maximum displayed length of the reason for a canceled watch, in characters.
-const REASON_CHARS_MAX: usize = 200;
+const MAX_REASON_CHARS: usize = 200;
 const ROWS: usize = 10;
 
 /// The number and total size of changes, by key or by prefix.
@@ -40,7 +40,7 @@ struct ChangeCounts(HashMap<String, (usize, usize)>);
 impl ChangeCounts {
     fn add(&mut self, name: &[u8], bytes: usize) {
         let name = Some(display_name(name));
-        let name = name.filter(|name| self.0.len() < NAMES_MAX || self.0.contains_key(name));
+        let name = name.filter(|name| self.0.len() < MAX_NAMES || self.0.contains_key(name));
         let counts = self
             .0
             .entry(name.unwrap_or_else(|| "(others)".into()))
@@ -66,7 +66,7 @@ impl ChangeCounts {
 
 /// Escapes a key or a prefix, and truncates a long key. A prefix is always complete, so that `du` accepts it.
 fn display_name(name: &[u8]) -> String {
-    match name.split_at_checked(GROUP_BYTES_MAX) {
+    match name.split_at_checked(MAX_GROUP_BYTES) {
         Some((start, [_, ..])) => escaped(start) + "…",
         _ => escaped(name),
     }
@@ -152,7 +152,7 @@ async fn read_changes(
             watch = watch_from(response.compact_revision);
             last = response.compact_revision - 1;
         } else if response.canceled {
-            let reason = printable(&response.cancel_reason, REASON_CHARS_MAX);
+            let reason = printable(&response.cancel_reason, MAX_REASON_CHARS);
             return Err(ToolError::Other(format!(
                 "cannot watch the keyspace: {reason}; --writers needs permission to read all keys"
             )));

@@ -38,7 +38,7 @@ const PERF_SECONDS: u64 = 60;
 const MIN_THROUGHPUT_RATIO: f64 = 0.9;
 const MAX_LATENCY: f64 = 0.5;
 const MAX_STDDEV: f64 = 0.1;
-const METRICS_BYTES_MAX: usize = 16 << 20;
+const MAX_METRICS_BYTES: usize = 16 << 20;
 const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The results of all puts.
@@ -120,9 +120,10 @@ pub(crate) async fn perf(cx: Context) -> Outcome {
         ),
     ] {
         has_passed &= is_passing;
-        text += &match is_passing {
-            true => format!("PASS: {success}\n"),
-            false => format!("{failure}\n"),
+        text += &if is_passing {
+            format!("PASS: {success}\n")
+        } else {
+            format!("{failure}\n")
         };
     }
     print(text + if has_passed { "PASS\n" } else { "FAIL\n" })?;
@@ -297,7 +298,7 @@ async fn resident_memory(cx: &Context) -> Outcome<f64> {
         &metrics,
         HeaderMap::new(),
         METRICS_TIMEOUT,
-        METRICS_BYTES_MAX,
+        MAX_METRICS_BYTES,
     );
     let response = timeout(METRICS_TIMEOUT, response)
         .await

@@ -123,9 +123,10 @@ pub(crate) async fn health(cx: Context) -> Outcome {
             }
         }
         let [url, time, text] = [&endpoint, &took, &error].map(|text| message::quoted_json(text));
-        let text = match is_healthy {
-            true => String::new(),
-            false => format!(",\"error\":{text}"),
+        let text = if is_healthy {
+            String::new()
+        } else {
+            format!(",\"error\":{text}")
         };
         endpoint_rows.push(EndpointRow {
             json: format!("{{\"endpoint\":{url},\"health\":{is_healthy},\"took\":{time}{text}}}"),

@@ -74,9 +74,10 @@ pub(crate) async fn list(cx: Context) -> Outcome {
 pub(crate) async fn keep_alive(cx: Context) -> Outcome {
     let id = lease_id(&cx.args.positional_text(0))?;
     let stream = &mut KeepAliveStream::default();
-    let first = match cx.args.is_set(Switch::Once) {
-        true => cx.client.renew(id, 0).await,
-        false => cx.client.renew_on(stream, id, 0).await,
+    let first = if cx.args.is_set(Switch::Once) {
+        cx.client.renew(id, 0).await
+    } else {
+        cx.client.renew_on(stream, id, 0).await
     };
     let mut last = Some(first.map_err(|error| with_bad_connection_status(error.into()))?);
     while let Some(response) = last.filter(|response| response.ttl > 0) {

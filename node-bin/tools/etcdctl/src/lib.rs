@@ -45,7 +45,7 @@ use clap::{ArgMatches, Args, Command, FromArgMatches, ValueEnum, parser::ValueSo
 use clap_complete::Shell;
 use futures_util::future::LocalBoxFuture;
 use go_fmt::quoted;
-use kvstore::{methods::Method, usage::GROUPS_MAX};
+use kvstore::{methods::Method, usage::MAX_GROUPS};
 use node_cli::{
     client::{Connection, LONG_TIMEOUT, SHORT_TIMEOUT},
     failure::{Failure, Outcome, print, usage_failure},
@@ -137,9 +137,9 @@ impl Arguments {
     /// Returns `--limit` as the number of rows in a report.
     fn row_limit(&self) -> Outcome<usize> {
         let limit = usize::try_from(self.number(Number::Limit)).ok();
-        let limit = limit.filter(|limit| (1..=GROUPS_MAX).contains(limit));
+        let limit = limit.filter(|limit| (1..=MAX_GROUPS).contains(limit));
         limit.ok_or_else(|| {
-            Failure::arguments(format!("--limit must be between 1 and {GROUPS_MAX}"))
+            Failure::arguments(format!("--limit must be between 1 and {MAX_GROUPS}"))
         })
     }
 

@@ -23,7 +23,7 @@ use super::{
 /// Interval at which the number of copied keys is printed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// Number of keys in one request.
-const KEYS_MAX: i64 = 1000;
+const MAX_KEYS: i64 = 1000;
 
 pub(crate) async fn make_mirror(cx: Context) -> Outcome {
     let option_bytes = |name| Bytes::copy_from_slice(cx.args.option(name).as_bytes());
@@ -93,7 +93,7 @@ impl Mirror {
             let request = RangeRequest {
                 key,
                 range_end: range_end.clone(),
-                limit: KEYS_MAX,
+                limit: MAX_KEYS,
                 revision,
                 ..RangeRequest::default()
             };

@@ -30,14 +30,14 @@ use super::{
 };
 
 /// How long members keep their counts.
-const WINDOW_MAX: Duration = Duration::from_secs(15 * 60);
+const MAX_WINDOW: Duration = Duration::from_secs(15 * 60);
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) fn top(mut prepared: PreparedCommand) -> Outcome {
     let last = prepared.args.option(Text::Last);
     let limit = prepared.args.row_limit()?;
     let window = duration::parse(last)
-        .filter(|window| (Duration::from_secs(1)..=WINDOW_MAX).contains(window));
+        .filter(|window| (Duration::from_secs(1)..=MAX_WINDOW).contains(window));
     let window = window.ok_or_else(|| {
         Failure::arguments(format!(
             "--last must be a duration between 1s and 15m, such as 5m, not {}",

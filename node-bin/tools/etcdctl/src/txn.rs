@@ -13,9 +13,12 @@ use node_cli::quotes::{split_words, unquote};
 use super::{Context, Failure, Outcome, keys, options::Switch, parse_line, print};
 
 pub(crate) async fn txn(cx: Context) -> Outcome {
-    let prompt = |text: &str| match cx.args.is_set(Switch::Interactive) {
-        true => print(format!("{text}\n")),
-        false => Ok(()),
+    let prompt = |text: &str| {
+        if cx.args.is_set(Switch::Interactive) {
+            print(format!("{text}\n"))
+        } else {
+            Ok(())
+        }
     };
     prompt("compares:")?;
     let compare = read_section(parse_compare)?;

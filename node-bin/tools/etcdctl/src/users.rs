@@ -228,9 +228,10 @@ fn format_key_range(permission: &Permission) -> String {
         _ => format!("[{key}, {end})"),
     };
     let is_prefix = !key.is_empty() && prefix_end(&permission.key) == permission.range_end;
-    match is_prefix {
-        true => format!("\t{range} (prefix {key})\n"),
-        false => format!("\t{range}\n"),
+    if is_prefix {
+        format!("\t{range} (prefix {key})\n")
+    } else {
+        format!("\t{range}\n")
     }
 }
 

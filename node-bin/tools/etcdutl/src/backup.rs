@@ -149,9 +149,10 @@ impl Backup {
             }
         };
         bar.finish_and_clear();
-        let text = match is_json {
-            true => format!("{}\n", report.json),
-            false => report.text,
+        let text = if is_json {
+            format!("{}\n", report.json)
+        } else {
+            report.text
         };
         let write_result = ignore_broken_pipe(io::stdout().write_all(text.as_bytes()));
         outcome?;

@@ -14,7 +14,7 @@ use node_cli::names::quoted_key;
 use transport_core::raftpb::{ConfChangeType, Entry, EntryType, decode_conf_change};
 
 /// Maximum number of puts in a list. Every other change is listed, because it may remove something.
-const PUTS_MAX: usize = 20;
+const MAX_PUTS: usize = 20;
 
 /// Lists what entries with an unknown outcome may change, one indented line each. Membership changes are left out.
 pub(crate) fn list<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> Vec<String> {
@@ -34,8 +34,8 @@ pub(crate) fn list<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> Vec<Stri
             other => list.lines.extend(describe_non_key_request(other)),
         }
     }
-    if list.puts > PUTS_MAX {
-        (list.lines).push(format!("and {} more puts", list.puts - PUTS_MAX));
+    if list.puts > MAX_PUTS {
+        (list.lines).push(format!("and {} more puts", list.puts - MAX_PUTS));
     }
     list.lines.iter().map(|line| format!("  {line}")).collect()
 }
@@ -49,7 +49,7 @@ struct List {
 impl List {
     fn put(&mut self, key: &[u8]) {
         self.puts += 1;
-        if self.puts <= PUTS_MAX {
+        if self.puts <= MAX_PUTS {
             self.lines.push(format!("put {}", quoted_key(key)));
         }
     }

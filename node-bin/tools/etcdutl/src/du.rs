@@ -15,7 +15,7 @@ use kvstore::{
     backend::BackendError,
     offline::OfflineError,
     pb::nodebinpb::{NamedSizes, Sizes, SpaceResponse},
-    usage::{self, GROUPS_MAX, NAME_BYTES_MAX},
+    usage::{self, MAX_GROUPS, MAX_NAME_BYTES},
 };
 use node_cli::{
     ToolError,
@@ -52,8 +52,8 @@ pub(crate) struct Du {
 
 fn parse_row_limit(text: &str) -> Result<u16, String> {
     let limit = text.parse().ok();
-    let limit = limit.filter(|limit: &u16| (1..=GROUPS_MAX).contains(&usize::from(*limit)));
-    limit.ok_or_else(|| format!("expected a whole number between 1 and {GROUPS_MAX}"))
+    let limit = limit.filter(|limit: &u16| (1..=MAX_GROUPS).contains(&usize::from(*limit)));
+    limit.ok_or_else(|| format!("expected a whole number between 1 and {MAX_GROUPS}"))
 }
 
 impl Du {
@@ -270,7 +270,7 @@ fn render_json(report: &SpaceResponse, prefix: &[u8], origin: &Origin, format: K
 }
 
 fn name_and_sizes(row: &NamedSizes, format: KeyFormat) -> (String, Sizes) {
-    let suffix = if row.name.len() < NAME_BYTES_MAX {
+    let suffix = if row.name.len() < MAX_NAME_BYTES {
         ""
     } else {
         "…"

@@ -137,9 +137,10 @@ fn check_migration(
     }
     if current.max(target) > newest.to_minor() {
         // Find the first version on the migration path that is too new.
-        let unknown = match current < target {
-            true => Version::new(newest.major, newest.minor.max(current.minor) + 1, 0),
-            false => current,
+        let unknown = if current < target {
+            Version::new(newest.major, newest.minor.max(current.minor) + 1, 0)
+        } else {
+            current
         };
         let message = format!(
             "version \"{unknown}\" is not supported; the limit is {}, and ETCD_ANNOUNCED_SERVER_VERSION overrides it",

@@ -142,9 +142,10 @@ impl Repair {
         let Some(mut best) = best? else {
             print(&report::format_without_state(&evidence));
             return Err(
-                match !self.salvage && evidence.base_states.iter().any(Base::may_have_keys) {
-                    true => RepairError::Unverified,
-                    false => RepairError::NothingRecoverable,
+                if !self.salvage && evidence.base_states.iter().any(Base::may_have_keys) {
+                    RepairError::Unverified
+                } else {
+                    RepairError::NothingRecoverable
                 },
             );
         };

@@ -47,7 +47,7 @@ const MAX_BATCH_BYTES: usize = 1 << 20;
 /// Delay before retrying a batch after an error.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum number of consecutive attempts to write one key that other clients keep modifying.
-const CONFLICTS_MAX: usize = 20;
+const MAX_CONFLICTS: usize = 20;
 
 pub(super) struct BatchWriter<'a> {
     pub client: &'a Client,
@@ -95,7 +95,7 @@ impl BatchWriter<'_> {
                 // Decide again: the key may be gone now, or may still be marked for deletion.
                 Attempt::Conflict if batch.len() == 1 => {
                     conflicts += 1;
-                    if conflicts == CONFLICTS_MAX {
+                    if conflicts == MAX_CONFLICTS {
                         let key = quoted_key(&batch[0].key);
                         let message =
                             format!("another client keeps modifying {key}; stop that client");

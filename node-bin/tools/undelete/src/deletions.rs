@@ -8,17 +8,17 @@ use super::verdict::is_lock;
 
 /// Limits for the list of deletions: the number of recent deletions, and the number of older deletions that are
 /// included because they are larger.
-const LISTED_MAX: usize = 10;
-const LARGEST_MAX: usize = 3;
+const MAX_LISTED: usize = 10;
+const MAX_LARGEST: usize = 3;
 /// Maximum number of revisions with deletions to track. The oldest are dropped first.
-const REVISIONS_MAX: usize = 1 << 20;
+const MAX_REVISIONS: usize = 1 << 20;
 /// Maximum gap between two deletions in the same series, in revisions.
-pub(super) const GAP_MAX: i64 = 100;
+pub(super) const MAX_GAP: i64 = 100;
 /// Maximum gaps between two steps of a burst, in revisions. The history has no timestamps, and the gaps that a script
 /// leaves depend on how much other clients write, so bursts are detected at several scales.
-const BURST_GAPS: [i64; 3] = [GAP_MAX, 1000, 10_000];
+const BURST_GAPS: [i64; 3] = [MAX_GAP, 1000, 10_000];
 /// Minimum number of revisions in a burst.
-const BURST_STEPS_MIN: usize = 3;
+const MIN_BURST_STEPS: usize = 3;
 
 /// The keys deleted by one revision, or by several revisions that are close together.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,7 +71,7 @@ impl Deletions {
             .entry(revision)
             .or_insert_with(new_deletion)
             .keys += 1;
-        if self.by_revision.len() > REVISIONS_MAX {
+        if self.by_revision.len() > MAX_REVISIONS {
             self.by_revision.pop_first();
         }
     }
@@ -84,7 +84,7 @@ impl Deletions {
             .filter(|deletion| deletion.first_revision > after)
             .collect();
         let bursts = bursts(&deletions);
-        if deletions.len() > LISTED_MAX {
+        if deletions.len() > MAX_LISTED {
             // List the latest deletion by itself even if it ends a series, because the user may want to undo only that.
             let newest = deletions.last().cloned();
             deletions = merge_into_series(deletions);
@@ -92,12 +92,12 @@ impl Deletions {
                 deletions.extend(newest);
             }
         }
-        let recent = deletions.split_off(deletions.len().saturating_sub(LISTED_MAX));
+        let recent = deletions.split_off(deletions.len().saturating_sub(MAX_LISTED));
         let is_larger = |older: &Deletion| recent.iter().all(|deletion| deletion.keys < older.keys);
         let older_count = deletions.len();
         deletions.retain(is_larger);
         deletions.sort_by_key(|deletion| deletion.keys);
-        let mut listed = deletions.split_off(deletions.len().saturating_sub(LARGEST_MAX));
+        let mut listed = deletions.split_off(deletions.len().saturating_sub(MAX_LARGEST));
         let unlisted = older_count - listed.len();
         listed.extend(recent);
         for burst in bursts {
@@ -159,7 +159,7 @@ fn burst(steps: &[Deletion]) -> Option<Deletion> {
     let first = steps.first()?;
     let is_restored = |step: &&Deletion| step.create_revision < first.first_revision;
     let restored = || steps.iter().filter(is_restored);
-    restored().nth(BURST_STEPS_MIN - 1)?;
+    restored().nth(MIN_BURST_STEPS - 1)?;
     Some(Deletion {
         last_revision: restored().next_back()?.last_revision,
         keys: restored().map(|step| step.keys).sum(),
@@ -197,7 +197,7 @@ fn merge_into_series(deletions: Vec<Deletion>) -> Vec<Deletion> {
     let mut open_series = None::<Deletion>;
     for next in deletions {
         let is_near =
-            |series: &&mut Deletion| next.first_revision - series.last_revision <= GAP_MAX;
+            |series: &&mut Deletion| next.first_revision - series.last_revision <= MAX_GAP;
         match open_series.as_mut().filter(is_near) {
             _ if next.keys > 1 => merged.push(next),
             // This key was written after the series began. Restoring the revision before the series would not bring

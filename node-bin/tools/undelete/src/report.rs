@@ -49,9 +49,10 @@ impl Report<'_> {
         let keys = output::pluralize(self.keys.len(), "key");
         let mut text = format!("Revision {} has {keys}:\n", self.revision);
         for (verdict, _, line) in VERDICTS {
-            let verb_prefix = match self.is_dry_run && verdict.writes() {
-                true => "would be ",
-                false => "",
+            let verb_prefix = if self.is_dry_run && verdict.writes() {
+                "would be "
+            } else {
+                ""
             };
             match self.count(verdict) {
                 0 => {}
@@ -67,9 +68,10 @@ impl Report<'_> {
                 let size = output::bytes(self.bytes);
                 text += &format!("The writes would take about {size} in the database.\n");
             }
-            text += match self.verdicts.iter().any(|verdict| verdict.writes()) {
-                true => "Nothing was written. Add --yes to write.\n",
-                false => "There is nothing to write.\n",
+            text += if self.verdicts.iter().any(|verdict| verdict.writes()) {
+                "Nothing was written. Add --yes to write.\n"
+            } else {
+                "There is nothing to write.\n"
             };
         }
         print(text)

@@ -173,9 +173,10 @@ impl Restore<'_> {
             rejection: findings.rejection.as_deref(),
             is_dry_run: self.is_dry_run,
         };
-        match self.cx.is_json {
-            true => report.print_json(),
-            false => report.print(self.cx.is_hex),
+        if self.cx.is_json {
+            report.print_json()
+        } else {
+            report.print(self.cx.is_hex)
         }
     }
 

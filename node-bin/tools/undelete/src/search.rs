@@ -10,7 +10,7 @@ use node_client::keys::prefix;
 use serde_json::json;
 
 use super::{
-    deletions::{Deletion, Deletions, GAP_MAX},
+    deletions::{Deletion, Deletions, MAX_GAP},
     history,
     kubernetes::layout::Registry,
     report::format_key,
@@ -56,17 +56,14 @@ pub(super) async fn search(
         let command = command(deletion);
         text += &format!("\n{description}\n  {command}\n");
     }
-    text += match deletions.is_empty() {
-        true => {
-            "No key with this prefix was deleted in that range. For an older deletion, pass --from with a snapshot \
+    text += if deletions.is_empty() {
+        "No key with this prefix was deleted in that range. For an older deletion, pass --from with a snapshot \
              file.\n"
-        }
-        false => {
-            "\nEach command restores all keys that existed at its revision and are missing now. Omit --yes to preview \
+    } else {
+        "\nEach command restores all keys that existed at its revision and are missing now. Omit --yes to preview \
              them.\n"
-        }
     };
-    let is_near_compaction = |deletion: &Deletion| deletion.first_revision - oldest <= GAP_MAX;
+    let is_near_compaction = |deletion: &Deletion| deletion.first_revision - oldest <= MAX_GAP;
     if oldest > 1 && deletions.iter().any(is_near_compaction) {
         text += &format!(
             "These deletions begin close to the compaction at revision {oldest}, which may hide earlier ones. If keys \

@@ -27,7 +27,7 @@ const ROW_OVERHEAD_BYTES: u64 = 64;
 const MARGIN_DIVISOR: u64 = 16;
 /// Space reserved for one batch, in bytes. The member's quota check adds the request size to the database file size,
 /// even if the file has free pages.
-const REQUEST_BYTES_MAX: u64 = 3 << 19;
+const MAX_REQUEST_BYTES: u64 = 3 << 19;
 
 /// The database space that records need, in bytes.
 #[derive(Clone, Copy, Default)]
@@ -85,7 +85,7 @@ pub(super) async fn quota_shortage(client: &Client, needed: Size) -> Option<Stri
 fn shortage_for_quota(quota: u64, status: &StatusResponse, needed: Size) -> Option<String> {
     let [size, in_use] = [status.db_size, status.db_size_in_use].map(i64::unsigned_abs);
     let bytes = needed.estimate;
-    let peak = (in_use + bytes).max(size + bytes.min(REQUEST_BYTES_MAX));
+    let peak = (in_use + bytes).max(size + bytes.min(MAX_REQUEST_BYTES));
     (peak >= quota).then(|| {
         let [bytes, lower_bound, size, in_use, quota] = [bytes, needed.lower_bound, size, in_use, quota].map(output::bytes);
         format!(

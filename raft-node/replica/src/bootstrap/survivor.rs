@@ -145,14 +145,15 @@ impl Survivor {
                 if let (_, Request::Command(token, command)) = entry::parse(&entry.data)? {
                     // The proposer is gone, so the output is dropped.
                     let _ = bookmark.tokens.apply_once(token, index, || {
-                        match index > app_applied_index {
-                            true => state
+                        if index > app_applied_index {
+                            state
                                 .execute_at(
                                     index,
                                     entry::read_command(command, &self.settings.dropped_fields)?,
                                 )
-                                .map(Some),
-                            false => Ok(None),
+                                .map(Some)
+                        } else {
+                            Ok(None)
                         }
                     })?;
                 }

@@ -99,9 +99,10 @@ impl Write for Cancellable<'_> {
 
 impl Cancellable<'_> {
     fn check(&self) -> io::Result<()> {
-        match self.1.load(Relaxed) {
-            true => Err(io::Error::other("the snapshot is no longer needed")),
-            false => Ok(()),
+        if self.1.load(Relaxed) {
+            Err(io::Error::other("the snapshot is no longer needed"))
+        } else {
+            Ok(())
         }
     }
 }

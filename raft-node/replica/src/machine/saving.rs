@@ -25,10 +25,10 @@ use crate::{
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Number of consecutive snapshot failures to tolerate for causes other than a full disk. If exceeded, the member shuts
 /// down, because its log would grow indefinitely without snapshots.
-const FAILURES_MAX: u32 = 30;
+const MAX_FAILURES: u32 = 30;
 /// Maximum number of command bytes to apply while raft is waiting for a snapshot. If exceeded, commands are blocked
 /// until the snapshot is complete.
-const OVERDUE_BYTES_MAX: usize = 256 << 20;
+const MAX_OVERDUE_BYTES: usize = 256 << 20;
 /// How long to block commands while a snapshot for another member is written in the background. A small state is
 /// written within this time, so it can be sent on raft's first attempt.
 const SEND_WAIT: Duration = Duration::from_millis(50);
@@ -106,7 +106,7 @@ impl SnapshotState {
 impl<S: Application> Machine<S> {
     /// Makes the state durable. If this returns `None`, raft asks again on its next tick.
     pub(super) fn save(&mut self) -> Result<Option<Snapshot>, SnapshotError> {
-        let is_urgent = *self.snapshot_state.overdue_bytes.get_or_insert(0) > OVERDUE_BYTES_MAX;
+        let is_urgent = *self.snapshot_state.overdue_bytes.get_or_insert(0) > MAX_OVERDUE_BYTES;
         self.finish_writing(if is_urgent {
             Duration::MAX
         } else {
@@ -406,7 +406,7 @@ impl<S: Application> Machine<S> {
             self.snapshot_state.snapshots.dir.display()
         );
         let error = SnapshotError::new(action, error);
-        if self.snapshot_state.failures > FAILURES_MAX {
+        if self.snapshot_state.failures > MAX_FAILURES {
             fail_fatally(error);
         }
         Err(error)

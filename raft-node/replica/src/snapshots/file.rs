@@ -71,9 +71,10 @@ impl TempFile {
         let before = self.bytes;
         self.bytes += bytes.len() as u64;
         self.checksum = crc32c::crc32c_append(self.checksum, bytes);
-        match self.bytes / SYNC_BYTES > before / SYNC_BYTES {
-            true => self.file.sync_data(),
-            false => Ok(()),
+        if self.bytes / SYNC_BYTES > before / SYNC_BYTES {
+            self.file.sync_data()
+        } else {
+            Ok(())
         }
     }
 }

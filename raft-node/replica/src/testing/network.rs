@@ -21,7 +21,7 @@ use transport_http::net::{
 #[derive(Clone, Default)]
 pub(super) struct Network {
     memory: MemoryNetwork,
-    /// One token per host and port, which is cancelled while that member is partitioned.
+    /// One token per host and port, which is canceled while that member is partitioned.
     partition_tokens: Arc<Mutex<BTreeMap<String, CancellationToken>>>,
 }
 

@@ -19,9 +19,10 @@ impl Codec for Empty {
     fn decode(_: &mut dyn Read) -> io::Result<Self> {
         // The first decode must succeed, because `propose` also decodes the command.
         static WAS_DECODED: AtomicBool = AtomicBool::new(false);
-        match WAS_DECODED.swap(true, Relaxed) {
-            false => Ok(Empty),
-            true => Err(io::Error::other("the planted cause")),
+        if WAS_DECODED.swap(true, Relaxed) {
+            Err(io::Error::other("the planted cause"))
+        } else {
+            Ok(Empty)
         }
     }
 }

@@ -131,9 +131,10 @@ impl Replicated for DiskFullState {
     fn apply(&mut self, (): ()) {}
 
     fn snapshot(&self, _: &mut dyn Write) -> io::Result<()> {
-        match IS_DISK_FULL.load(SeqCst) {
-            true => Err(io::ErrorKind::StorageFull.into()),
-            false => Ok(()),
+        if IS_DISK_FULL.load(SeqCst) {
+            Err(io::ErrorKind::StorageFull.into())
+        } else {
+            Ok(())
         }
     }
 

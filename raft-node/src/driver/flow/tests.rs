@@ -40,9 +40,10 @@ fn receive_heartbeat_response(harness: &mut Harness) {
 #[test]
 fn reads_cause_no_resends_to_a_follower_whose_disk_hangs() {
     for is_probing in [false, true] {
-        let mut harness = match is_probing {
-            true => Harness::new(3).elect(),
-            false => leader(),
+        let mut harness = if is_probing {
+            Harness::new(3).elect()
+        } else {
+            leader()
         };
         harness.propose(1);
         take_appends(&mut harness);

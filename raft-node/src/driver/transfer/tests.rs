@@ -125,7 +125,7 @@ fn held_proposals_are_appended_after_a_failed_leadership_transfer() {
 fn held_proposals_are_bounded_in_size_and_age() {
     let mut harness = transferring_leader(true);
     vote_for_successor(&mut harness);
-    let large = Bytes::from(vec![0; HELD_BYTES_MAX / 4]);
+    let large = Bytes::from(vec![0; MAX_HELD_BYTES / 4]);
     (0..10).for_each(|_| harness.receive(forwarded_proposal(large.clone())));
     assert_eq!(harness.driver.transfer.held.len(), 3);
     (0..10).for_each(|_| harness.tick());

@@ -23,7 +23,7 @@ const ELECTIONS_MS: u32 = HEAD_START_MS + 250;
 /// The time in which a new leader commits a write.
 const WRITE_MS: u32 = 40;
 /// A script that waits for longer is stuck.
-const WAIT_MS_MAX: u32 = 3000;
+const MAX_WAIT_MS: u32 = 3000;
 
 /// The crash points recorded for the member under test.
 struct Crashes {
@@ -54,7 +54,7 @@ impl Crashes {
 
     /// Runs the world until `is_done`, and collects the crashes during that time.
     fn record_until(&mut self, world: &mut World, is_done: impl Fn(&World) -> bool) {
-        for _ in 0..WAIT_MS_MAX {
+        for _ in 0..MAX_WAIT_MS {
             if is_done(world) {
                 return;
             }
@@ -175,7 +175,7 @@ impl World {
     }
 
     fn run_until(&mut self, is_done: impl Fn(&World) -> bool) {
-        let is_done = self.run_for(WAIT_MS_MAX, is_done);
+        let is_done = self.run_for(MAX_WAIT_MS, is_done);
         assert!(is_done, "the script is stuck: {}", self.describe());
     }
 }

@@ -7,7 +7,7 @@ use crate::{WalError, prepare::Cleanup, segment::SegmentName};
 
 /// Nothing is retained for followers unless this many more segments fit on the disk. The state machine may share the
 /// disk, and the log grows by a few segments between two purges.
-const FREE_SEGMENTS_MIN: u64 = 4;
+const MIN_FREE_SEGMENTS: u64 = 4;
 
 /// The entries to retain for followers, although a snapshot covers them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -79,7 +79,7 @@ impl Wal {
                 .unwrap_or(0),
             None => names.len(),
         };
-        let reserve = self.options.segment_bytes.saturating_mul(FREE_SEGMENTS_MIN);
+        let reserve = self.options.segment_bytes.saturating_mul(MIN_FREE_SEGMENTS);
         let has_free_space = (self.disk.free_bytes(&self.dir)).is_none_or(|free| free >= reserve);
         let first_for_absent = first_needed(self.retention.absent.filter(|_| has_free_space));
         let first_for_catching_up =

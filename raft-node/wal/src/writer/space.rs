@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Maximum number of zero bytes flushed by a single WAL sync.
-pub(super) const FILL_BYTES_MAX: u64 = 256 << 10;
+pub(super) const MAX_FILL_BYTES: u64 = 256 << 10;
 /// Number of bytes to zero-fill in the next segment for each byte written to the second half of the current segment.
 /// This ratio ensures that the next segment is ready before it is needed.
 const SPARE_FILL_RATIO: u64 = 3;

@@ -15,7 +15,7 @@ use tokio::{
 use super::resolv_conf::Settings;
 
 /// Maximum size of a UDP response. It fits into the minimum IPv6 MTU.
-const DATAGRAM_BYTES_MAX: u16 = 1232;
+const MAX_DATAGRAM_BYTES: u16 = 1232;
 
 /// Sends a query and returns the response to it. After a truncated response, retries over TCP with a new timeout.
 pub(super) async fn exchange(
@@ -48,7 +48,7 @@ fn build_query(
     let mut query = query.additional();
     if settings.edns {
         let result = query.opt(|opt| {
-            opt.set_udp_payload_size(DATAGRAM_BYTES_MAX);
+            opt.set_udp_payload_size(MAX_DATAGRAM_BYTES);
             Ok(())
         });
         result.map_err(io::Error::other)?;
@@ -75,7 +75,7 @@ async fn exchange_udp(
     let socket = UdpSocket::from_std(socket)?;
     socket.send(query.as_slice()).await?;
     loop {
-        let mut bytes = vec![0; DATAGRAM_BYTES_MAX.into()];
+        let mut bytes = vec![0; MAX_DATAGRAM_BYTES.into()];
         let length = socket.recv(&mut bytes).await?;
         bytes.truncate(length);
         // A stray or forged datagram must not divert the query to the next server.

@@ -5,14 +5,14 @@ use domain::base::Name;
 use super::resolv_conf::Settings;
 
 /// Maximum length of a name in text form, without its final dot (RFC 1035).
-const NAME_BYTES_MAX: usize = 253;
+const MAX_NAME_BYTES: usize = 253;
 /// Maximum length of one label of a name.
-const LABEL_BYTES_MAX: usize = 63;
+const MAX_LABEL_BYTES: usize = 63;
 
 /// Whether `name` is a host name (RFC 1123), except that underscores are allowed. It must not be entirely numeric.
 pub(crate) fn is_domain_name(name: &str) -> bool {
     let is_label = |label: &str| {
-        (1..=LABEL_BYTES_MAX).contains(&label.len())
+        (1..=MAX_LABEL_BYTES).contains(&label.len())
             && !label.starts_with('-')
             && !label.ends_with('-')
             && label
@@ -20,7 +20,7 @@ pub(crate) fn is_domain_name(name: &str) -> bool {
                 .all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_')
     };
     let name = without_root(name);
-    name.len() <= NAME_BYTES_MAX
+    name.len() <= MAX_NAME_BYTES
         && name.split('.').all(is_label)
         && name.contains(|c: char| !c.is_ascii_digit() && c != '.')
 }

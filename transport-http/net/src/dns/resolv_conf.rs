@@ -13,11 +13,11 @@ use crate::system_files::{self, parse_address};
 
 const PORT: u16 = 53;
 /// Maximum number of name servers (`MAXNS` in the C library).
-const SERVERS_MAX: usize = 3;
+const MAX_SERVERS: usize = 3;
 /// Larger values of the `ndots` option are reduced to this, as in Go.
-const NDOTS_MAX: usize = 15;
+const MAX_NDOTS: usize = 15;
 /// Larger option values are reduced to this one.
-const NUMBER_MAX: usize = 0xff_ffff;
+const MAX_NUMBER: usize = 0xff_ffff;
 
 /// The settings of the DNS client.
 #[derive(Clone, Debug, Default)]
@@ -75,7 +75,7 @@ impl Settings {
         for line in file.lines() {
             let fields: Vec<&str> = line.split_ascii_whitespace().collect();
             match &fields[..] {
-                ["nameserver", server, ..] if settings.servers.len() < SERVERS_MAX => {
+                ["nameserver", server, ..] if settings.servers.len() < MAX_SERVERS => {
                     settings.servers.extend(parse_address(server, PORT));
                 }
                 ["domain", name, ..] => settings.search = vec![name.to_string()],
@@ -106,7 +106,7 @@ impl Settings {
 
     fn apply_option(&mut self, option: &str) {
         match option.split_once(':') {
-            Some(("ndots", value)) => self.ndots = parse_number(value).min(NDOTS_MAX),
+            Some(("ndots", value)) => self.ndots = parse_number(value).min(MAX_NDOTS),
             Some(("timeout", value)) => {
                 self.timeout = Duration::from_secs(parse_number(value).max(1) as u64)
             }
@@ -127,7 +127,7 @@ impl Settings {
 fn parse_number(text: &str) -> usize {
     let digits = text.chars().map_while(|c| c.to_digit(10));
     digits.fold(0, |number, digit| {
-        (number * 10 + digit as usize).min(NUMBER_MAX)
+        (number * 10 + digit as usize).min(MAX_NUMBER)
     })
 }
 

@@ -23,7 +23,7 @@ use super::{
 
 /// Maximum number of candidate issuers tried for one certificate, as in Go, since each costs a signature check. If it
 /// is exceeded, the certificate is rejected.
-const ISSUERS_MAX: usize = 100;
+const MAX_ISSUERS: usize = 100;
 
 /// The trusted CA certificates, from a CA file or the system trust store.
 #[derive(Debug, Default)]
@@ -78,7 +78,7 @@ impl Authorities {
             presented: &presented,
             purpose,
             now,
-            remaining_issuers: ISSUERS_MAX,
+            remaining_issuers: MAX_ISSUERS,
         };
         search.extend_chain(&leaf_fields, &[])
     }
@@ -149,9 +149,12 @@ impl<'a> Search<'a> {
             self.remaining_issuers = remaining.ok_or(ChainError::TooManyIssuers)?;
             let issuer_check = chain::check_issuer(issuer, is_trusted, &partial_chain)
                 .and_then(|()| chain::check_certificate(issuer, self.now));
-            let outcome = issuer_check.and_then(|()| match is_trusted {
-                true => chain::check_chain(leaf, intermediates, issuer, self.purpose),
-                false => self.extend_chain(leaf, &[intermediates, &[issuer]].concat()),
+            let outcome = issuer_check.and_then(|()| {
+                if is_trusted {
+                    chain::check_chain(leaf, intermediates, issuer, self.purpose)
+                } else {
+                    self.extend_chain(leaf, &[intermediates, &[issuer]].concat())
+                }
             });
             match outcome {
                 Ok(()) | Err(ChainError::TooManyIssuers) => return outcome,

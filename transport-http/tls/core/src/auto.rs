@@ -23,7 +23,7 @@ use super::{
 };
 
 /// Maximum validity period. Larger values are rejected, because they would overflow Go's `time.Duration`.
-const YEARS_MAX: u32 = 290;
+const MAX_YEARS: u32 = 290;
 
 impl TlsSettings {
     /// Replaces the configured files with a self-signed certificate for `hosts` (names or IP addresses), stored in
@@ -41,8 +41,8 @@ impl TlsSettings {
         }
         let years = u32::try_from(years)
             .ok()
-            .filter(|years| *years <= YEARS_MAX)
-            .ok_or(TlsError::ValidityTooLong { max: YEARS_MAX })?;
+            .filter(|years| *years <= MAX_YEARS)
+            .ok_or(TlsError::ValidityTooLong { max: MAX_YEARS })?;
         let mut builder = DirBuilder::new();
         // Permissions are set only on Unix. Elsewhere, new files and directories inherit them.
         #[cfg(unix)]

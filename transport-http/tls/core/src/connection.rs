@@ -110,7 +110,7 @@ impl Connector for TlsConnector {
             let io = self.inner.connect(&url.to_plain(), user_timeout).await?;
             Ok(Box::pin(async move {
                 self.tls.connect(io, url).await.map_err(|error| {
-                    self.tls.dial_failures().dialled(url, &error);
+                    self.tls.dial_failures().dialed(url, &error);
                     io::Error::other(error)
                 })
             }) as Dialled<'a>)

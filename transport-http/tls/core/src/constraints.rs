@@ -18,7 +18,7 @@ pub(super) const URI: u8 = CONTEXT_PRIMITIVE + 6;
 const IP: u8 = CONTEXT_PRIMITIVE + 7;
 
 /// Maximum number of name and constraint comparisons for one CA. If it is exceeded, the chain is rejected.
-const COMPARISONS_MAX: usize = 250_000;
+const MAX_COMPARISONS: usize = 250_000;
 
 /// The alternative names of a certificate.
 #[derive(Debug, Default)]
@@ -159,7 +159,7 @@ pub(super) fn allow(
     constraints.is_none_or(|constraints| {
         let names: usize = subordinate_names.iter().map(|names| names.count()).sum();
         let subtrees = constraints.permitted.count() + constraints.excluded.count();
-        names * subtrees <= COMPARISONS_MAX
+        names * subtrees <= MAX_COMPARISONS
             && subordinate_names
                 .iter()
                 .all(|names| constraints.allow(names))

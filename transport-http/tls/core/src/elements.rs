@@ -95,9 +95,10 @@ impl<'a> DerReader<'a> {
 
     /// Reads the next element if it has this tag, and returns empty content otherwise.
     pub(super) fn optional(&mut self, tag: u8) -> Option<DerReader<'a>> {
-        match self.peek_tag_is(tag) {
-            true => self.read(tag),
-            false => Some(DerReader::default()),
+        if self.peek_tag_is(tag) {
+            self.read(tag)
+        } else {
+            Some(DerReader::default())
         }
     }
 

@@ -8,12 +8,11 @@ use go_fmt::quoted;
 /// user-facing crates.
 pub(super) const NEEDS_FEATURE: &str = "needs the Cargo feature `tls` in place of `tls-light`";
 
-const KEY_KINDS: &str = match cfg!(feature = "rare-keys") {
-    true => "supported are RSA of 1024 to 8192 bits, ECDSA on P-256, P-384 or P-521, and Ed25519",
-    false => {
-        "supported are RSA of 2048 to 4096 bits, ECDSA on P-256 or P-384, and Ed25519; P-521 or another size of RSA needs \
+const KEY_KINDS: &str = if cfg!(feature = "rare-keys") {
+    "supported are RSA of 1024 to 8192 bits, ECDSA on P-256, P-384 or P-521, and Ed25519"
+} else {
+    "supported are RSA of 2048 to 4096 bits, ECDSA on P-256 or P-384, and Ed25519; P-521 or another size of RSA needs \
          the Cargo feature `tls` in place of `tls-light`"
-    }
 };
 
 /// An error from parsing a certificate or a revocation list.

@@ -356,9 +356,10 @@ fn extensions(mut rest: DerReader<'_>) -> Option<DerReader<'_>> {
     // The unique IDs of issuer and subject.
     rest.optional(CONTEXT_PRIMITIVE + 1)?;
     rest.optional(CONTEXT_PRIMITIVE + 2)?;
-    match rest.peek_tag_is(CONTEXT_CONSTRUCTED + 3) {
-        true => rest.read(CONTEXT_CONSTRUCTED + 3)?.read(SEQUENCE),
-        false => Some(DerReader::default()),
+    if rest.peek_tag_is(CONTEXT_CONSTRUCTED + 3) {
+        rest.read(CONTEXT_CONSTRUCTED + 3)?.read(SEQUENCE)
+    } else {
+        Some(DerReader::default())
     }
 }
 

@@ -26,7 +26,7 @@ use super::{
 };
 
 /// Maximum size of a certificate, key or CA file. Real ones have at most a few hundred KiB. A larger file is rejected.
-const FILE_BYTES_MAX: u64 = 4 << 20;
+const MAX_FILE_BYTES: u64 = 4 << 20;
 
 /// The contents of the certificate, key and CA files, by path.
 #[derive(PartialEq, Eq)]
@@ -51,8 +51,8 @@ impl FileContents {
 
     pub(super) fn read(settings: &TlsSettings) -> Result<FileContents, TlsError> {
         let files = FileContents::paths(settings).map(|path| {
-            let (file, _) = read::open(path, FILE_BYTES_MAX)?;
-            Ok((path.clone(), read::contents(path, file, FILE_BYTES_MAX)?))
+            let (file, _) = read::open(path, MAX_FILE_BYTES)?;
+            Ok((path.clone(), read::contents(path, file, MAX_FILE_BYTES)?))
         });
         Ok(FileContents(files.collect::<Result<_, TlsError>>()?))
     }

@@ -19,7 +19,7 @@ use transport_http_net::{
 use super::{certificate::CertificateNames, error::NEEDS_FEATURE};
 
 /// Maximum number of concurrent DNS lookups for one certificate. Further lookups wait.
-const LOOKUPS_MAX: usize = 8;
+const MAX_LOOKUPS: usize = 8;
 
 /// Looks up the names of an address.
 type ReverseLookup = dyn Fn(IpAddr) -> BoxFuture<'static, io::Result<Vec<String>>> + Send + Sync;
@@ -116,7 +116,7 @@ impl SanChecker {
                 Ok(self.forward.resolve(name).await?.contains(&remote))
             }));
         }
-        let mut results = stream::iter(lookups).buffer_unordered(LOOKUPS_MAX);
+        let mut results = stream::iter(lookups).buffer_unordered(MAX_LOOKUPS);
         let mut outcome = Ok(false);
         while let Some(result) = results.next().await {
             match result {
@@ -142,9 +142,10 @@ fn matches(pattern: &str, hostname: &str) -> bool {
 
 fn mismatch_message(remote: IpAddr, names: &[String]) -> String {
     let has_wildcard = names.iter().any(|name| name.starts_with("*."));
-    let advice = match has_wildcard && !cfg!(feature = "reverse-dns") {
-        true => format!("; a wildcard is checked by reverse DNS, which {NEEDS_FEATURE}"),
-        false => String::new(),
+    let advice = if has_wildcard && !cfg!(feature = "reverse-dns") {
+        format!("; a wildcard is checked by reverse DNS, which {NEEDS_FEATURE}")
+    } else {
+        String::new()
     };
     let names: Vec<String> = names.iter().map(quoted).collect();
     format!(

@@ -24,7 +24,7 @@ use transport_http_net::{HandshakeCause, HandshakeError};
 use super::{crl::RevokedSerials, error::TlsError, read};
 
 /// Maximum size of the file: about six million entries in DER. A larger file is unusable.
-const CRL_BYTES_MAX: u64 = 256 << 20;
+const MAX_CRL_BYTES: u64 = 256 << 20;
 
 /// The coarsest resolution of file timestamps. Two writes within this time may leave the same metadata.
 const TIMESTAMP_RESOLUTION: Duration = Duration::from_secs(2);
@@ -111,7 +111,7 @@ impl RevocationFile {
     }
 
     /// Waits for any running check of the file, and starts a new check if the last one is older than `interval`. The
-    /// caller is responsible for the timeout. A cancelled call leaves its check running, so a hanging disk occupies
+    /// caller is responsible for the timeout. A canceled call leaves its check running, so a hanging disk occupies
     /// only one thread.
     pub(super) async fn refresh(self: &Arc<Self>, interval: Duration) {
         let mut detector = Arc::clone(&self.detector).lock_owned().await;
@@ -159,7 +159,7 @@ impl ChangeDetector {
     /// Opens the file, and clears `is_settled` unless it is known to be unchanged.
     fn open(&mut self, path: &Path) -> Result<File, TlsError> {
         let was_settled = mem::take(&mut self.is_settled);
-        let (file, metadata) = read::open(path, CRL_BYTES_MAX)?;
+        let (file, metadata) = read::open(path, MAX_CRL_BYTES)?;
         let stamp = FileStamp::from_metadata(&metadata);
         match &self.last_stamp {
             Some((previous, _)) if *previous == stamp => self.is_settled = was_settled,
@@ -170,7 +170,7 @@ impl ChangeDetector {
 
     fn read(&mut self, path: &Path, file: File) -> Result<RevokedSerials, TlsError> {
         let age = self.last_stamp.as_ref().map(|(_, since)| since.elapsed());
-        let bytes = read::contents(path, file, CRL_BYTES_MAX)?;
+        let bytes = read::contents(path, file, MAX_CRL_BYTES)?;
         // Set this only after a complete read, so that a read that failed with a temporary I/O error is retried.
         self.is_settled = age.is_some_and(|age| age > TIMESTAMP_RESOLUTION);
         RevokedSerials::parse(&bytes).map_err(|error| TlsError::Crl {

@@ -158,9 +158,10 @@ pub(super) fn parse_mailbox(address: &str) -> Option<Mailbox<'_>> {
         }
     }
     let rest = chars.as_str();
-    let (is_valid, domain) = match is_quoted {
-        true => (!local.contains(['\0', '\n', '\r']), rest.strip_prefix('@')?),
-        false => (local.split('.').all(|word| !word.is_empty()), rest),
+    let (is_valid, domain) = if is_quoted {
+        (!local.contains(['\0', '\n', '\r']), rest.strip_prefix('@')?)
+    } else {
+        (local.split('.').all(|word| !word.is_empty()), rest)
     };
     (is_valid && is_domain(domain) && !domain.contains('@')).then_some(Mailbox { local, domain })
 }

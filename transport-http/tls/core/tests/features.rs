@@ -85,9 +85,10 @@ async fn an_uncommon_signature_is_verified_or_reports_the_missing_feature() {
         let [client_error, _] = errors("p256", kind).await;
         let [_, server_error] = errors(kind, "p256").await;
         for error in [client_error, server_error] {
-            match cfg!(feature = "rare-keys") {
-                true => assert_eq!(error, None, "{kind}"),
-                false => assert_names(error, cause),
+            if cfg!(feature = "rare-keys") {
+                assert_eq!(error, None, "{kind}")
+            } else {
+                assert_names(error, cause)
             }
         }
     }
@@ -95,12 +96,13 @@ async fn an_uncommon_signature_is_verified_or_reports_the_missing_feature() {
 
 #[tokio::test]
 async fn an_uncommon_local_key_is_used_or_reports_the_missing_feature() {
-    match cfg!(feature = "rare-keys") {
-        true => assert_eq!(errors("p521", "p521").await, [None, None]),
-        false => assert_names(
+    if cfg!(feature = "rare-keys") {
+        assert_eq!(errors("p521", "p521").await, [None, None])
+    } else {
+        assert_names(
             member("p521", "p521").err().map(|error| error.to_string()),
             "P-521",
-        ),
+        )
     }
 }
 

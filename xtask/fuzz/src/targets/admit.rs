@@ -18,13 +18,13 @@ use transport_core::{
 const LOCAL_ID: u64 = 1;
 const REMOVED_ID: u64 = 9;
 /// Maximum number of steps. It is enough for elections, and for a member to fall behind and catch up.
-const STEPS_MAX: usize = 256;
+const MAX_STEPS: usize = 256;
 
 /// Runs the steps encoded in `data`.
 pub fn admit(data: &[u8]) {
     let mut input = Input(data);
     let mut member = Member::new();
-    for _ in 0..STEPS_MAX {
+    for _ in 0..MAX_STEPS {
         let Some(kind) = input.byte() else { break };
         match kind {
             0..=23 => member.receive(input.message(i32::from(kind), &member.raw_node)),

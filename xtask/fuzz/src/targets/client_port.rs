@@ -15,7 +15,7 @@ use tokio::io::AsyncReadExt;
 use tokio_util::io::StreamReader;
 
 /// Maximum size of a message or document. It is small, so that inputs can exceed it.
-const BYTES_MAX: usize = 8 << 10;
+const MAX_BYTES: usize = 8 << 10;
 
 /// Reads the rest of the input both at once and in chunks, asserts that the results are equal, and returns the result.
 fn read_with_any_chunking<T: std::fmt::Debug + PartialEq>(
@@ -50,12 +50,12 @@ fn messages(chunks: &[Bytes], encoding: &str) -> (Vec<Bytes>, bool) {
     let (head, ()) = request.body(()).unwrap().into_parts();
     let frames = chunks.iter().cloned().map(Frame::data);
     let body = StreamBody::new(stream::iter(frames.map(Ok::<_, !>)));
-    let mut reader = FrameReader::of_request(&head, body, BYTES_MAX);
+    let mut reader = FrameReader::of_request(&head, body, MAX_BYTES);
     let mut decoded = Vec::new();
     loop {
         match reader.next().now_or_never().expect("the body has arrived") {
             Ok(Some(message)) => {
-                assert!(message.len() <= BYTES_MAX);
+                assert!(message.len() <= MAX_BYTES);
                 decoded.push(message);
             }
             result => return (decoded, result.is_ok()),
@@ -88,11 +88,11 @@ fn rewrite_authorities(chunks: &[Bytes]) -> Option<Vec<u8>> {
 /// The body of a request to the JSON gateway. An accepted request must survive a round trip through JSON.
 pub fn gateway(data: &[u8]) {
     let split =
-        |chunks: &[Bytes]| internal::documents(chunks.iter().map(|chunk| &chunk[..]), BYTES_MAX);
+        |chunks: &[Bytes]| internal::documents(chunks.iter().map(|chunk| &chunk[..]), MAX_BYTES);
     let Some((body, (documents, _))) = read_with_any_chunking(data, split) else {
         return;
     };
-    assert!(documents.iter().all(|document| document.len() <= BYTES_MAX));
+    assert!(documents.iter().all(|document| document.len() <= MAX_BYTES));
     // The first byte also picks the method.
     let request = METHODS[usize::from(data[0]) % METHODS.len()].request;
     if let Some(message) = internal::from_json(request, body) {

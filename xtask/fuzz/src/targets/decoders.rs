@@ -23,7 +23,7 @@ use transport_core::{
 const LOCAL: MemberId = MemberId(2);
 const REMOTE: MemberId = MemberId(1);
 /// Size limit for the decoders under test. It is far below the real limit, so that inputs can reach it.
-const ENVELOPE_BYTES_MAX: u64 = 4 << 10;
+const MAX_ENVELOPE_BYTES: u64 = 4 << 10;
 
 /// Decodes an entry and a message of every type, encodes the result, and decodes it again.
 pub fn raftpb(data: &[u8]) {
@@ -169,7 +169,7 @@ pub fn snapshot_envelope(data: &[u8]) {
     let Some((&chunk_size, data)) = data.split_first() else {
         return;
     };
-    let mut decoder = snapshot::EnvelopeDecoder::new(ENVELOPE_BYTES_MAX);
+    let mut decoder = snapshot::EnvelopeDecoder::new(MAX_ENVELOPE_BYTES);
     let mut bytes_fed = 0;
     for chunk in data.chunks(usize::from(chunk_size).max(1)) {
         bytes_fed += chunk.len();
@@ -178,7 +178,7 @@ pub fn snapshot_envelope(data: &[u8]) {
             Ok(Some(envelope)) => {
                 let head_len = 8 + envelope.message_bytes as usize;
                 assert_eq!(envelope.database.concat(), &data[head_len..bytes_fed]);
-                assert!(envelope.message_bytes <= ENVELOPE_BYTES_MAX);
+                assert!(envelope.message_bytes <= MAX_ENVELOPE_BYTES);
                 return;
             }
             Err(_) => {

@@ -5,7 +5,7 @@ use node_config::cluster::InitialCluster;
 use node_lifecycle::fuzzing::{canonical_list, canonical_report};
 
 /// Maximum number of peers, and of alarms, in a reading.
-const ENTRIES_MAX: usize = 32;
+const MAX_ENTRIES: usize = 32;
 
 /// An accepted list must be a valid `--initial-cluster`. Order, spacing and comments must not change it.
 pub fn members_file(data: &[u8]) {
@@ -31,7 +31,7 @@ pub fn metrics(data: &[u8]) {
     let Some(reading) = Reading::from_metrics(&text, 0.0) else {
         return;
     };
-    assert!(reading.links.len() <= ENTRIES_MAX && reading.alarms.len() <= ENTRIES_MAX);
+    assert!(reading.links.len() <= MAX_ENTRIES && reading.alarms.len() <= MAX_ENTRIES);
     let labels = [&reading.id, &reading.version, &reading.fault];
     for label in labels.into_iter().flatten().chain(reading.links.keys()) {
         assert!(!label.contains(char::is_control), "{label:?}");

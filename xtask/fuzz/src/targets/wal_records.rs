@@ -13,7 +13,7 @@ use super::files::disk_with_file;
 /// The type of the record that starts every segment.
 const CRC_RECORD: u64 = 4;
 /// Small enough that a short log has several chunks.
-const CHUNK_BYTES_MAX: u64 = 32;
+const MAX_CHUNK_BYTES: u64 = 32;
 
 /// etcd's `walpb.Record`.
 #[derive(prost::Message)]
@@ -43,7 +43,7 @@ fn catch_up(data: &[u8]) -> Option<u64> {
     let _ = wal::verify(&disk, dir, None);
     wal::salvage::read(&disk, dir, &mut drop).expect("the file opens");
 
-    let mut reader = Reader::new(CHUNK_BYTES_MAX);
+    let mut reader = Reader::new(MAX_CHUNK_BYTES);
     while last_index < anchor {
         let query = Query {
             start: Start::after(last_index),

@@ -9,7 +9,7 @@ use x509_cert::der::{Decode, asn1::AnyRef};
 
 use super::super::seeds::certificates::{HOST_NAME, KEY};
 
-const CERTIFICATES_MAX: usize = 5;
+const MAX_CERTIFICATES: usize = 5;
 /// Length of the Ed25519 signature at the end of a certificate.
 const SIGNATURE_BYTES: usize = 64;
 /// The error from a path search that has reached its limit. The result of such a search depends on the order of the
@@ -21,7 +21,7 @@ const NOW_SECONDS: u64 = 1_700_000_000;
 /// not change the result, and no chain may verify without the trusted CA.
 pub fn x509(mut data: &[u8]) {
     let mut certificates = Vec::new();
-    while !data.is_empty() && certificates.len() < CERTIFICATES_MAX {
+    while !data.is_empty() && certificates.len() < MAX_CERTIFICATES {
         let (certificate, rest) = first_element(data).unwrap_or((data, &[]));
         certificates.push(re_sign(certificate).unwrap_or_else(|| certificate.to_vec()));
         data = rest;

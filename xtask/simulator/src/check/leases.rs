@@ -88,9 +88,10 @@ fn check_expiry(history: &History, lease: &Lease) -> CheckResult {
     let deadline = faults
         .iter()
         .fold(renewed_at + max_lifetime, |deadline, fault| {
-            match fault.start < deadline {
-                true => deadline.max(fault.end + RECOVERY_TIMEOUT + max_lifetime),
-                false => deadline,
+            if fault.start < deadline {
+                deadline.max(fault.end + RECOVERY_TIMEOUT + max_lifetime)
+            } else {
+                deadline
             }
         });
     // Leases do not expire without a working cluster; another check reports that.

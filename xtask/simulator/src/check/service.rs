@@ -38,7 +38,7 @@ use crate::{
 };
 
 /// Probes that are further apart than this say nothing about the time between them.
-const PROBE_GAP_MAX: Duration = Duration::from_secs(1);
+const MAX_PROBE_GAP: Duration = Duration::from_secs(1);
 /// Maximum time from when a snapshot is due until it fails. It waits for a database commit, which takes at most 5 s.
 const MAX_SNAPSHOT_DELAY: Duration = Duration::from_secs(6);
 /// The 7 s request timeout, as measured by the slowest clock.
@@ -82,7 +82,7 @@ pub fn check_readiness_probes(history: &History) -> CheckResult {
         let (streak, Some(error)) = (false_ready_streaks.remove(member), read_error) else {
             continue;
         };
-        let streak = streak.filter(|streak| time.start < streak.end + PROBE_GAP_MAX);
+        let streak = streak.filter(|streak| time.start < streak.end + MAX_PROBE_GAP);
         let streak_start = streak.map_or(time.start, |streak| streak.start);
         false_ready_streaks.insert(*member, streak_start..time.end);
         let window = time.start.saturating_sub(MAX_OUTAGE)..time.end;

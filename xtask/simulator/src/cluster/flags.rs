@@ -40,9 +40,10 @@ pub(super) fn server_flags(
         return with_members_file(settings, &format!("n{machine_id}"), machine_id);
     }
     // Some foreign servers even have the same name as the member, as if they came from a shared template.
-    let name = match machine.is_foreign && machine_id % 2 == 1 {
-        true => "tests".into(),
-        false => format!("n{machine_id}"),
+    let name = if machine.is_foreign && machine_id % 2 == 1 {
+        "tests".into()
+    } else {
+        format!("n{machine_id}")
     };
     let mut flags = member::flags(&name, machine_id);
     if machine.is_foreign {

@@ -10,7 +10,7 @@ use crate::{
     history::MembersFileEvent,
     member::Member,
     network::{second_url, url},
-    plan::{Listing, MEMBERS_MAX, ROOT_PASSWORD_FILE, Volume, machines_in},
+    plan::{Listing, MAX_MEMBERS, ROOT_PASSWORD_FILE, Volume, machines_in},
     scheduler::Clock,
     system,
 };
@@ -45,7 +45,7 @@ impl Cluster {
     /// uses.
     pub fn start_clones(&self, volumes: Vec<(usize, Disks)>) -> Vec<(usize, Member)> {
         // Skips the address that `Listing::Strangers` names.
-        let clone_id = |original_id: usize| MEMBERS_MAX + 1 + original_id;
+        let clone_id = |original_id: usize| MAX_MEMBERS + 1 + original_id;
         // A copy in another Kubernetes namespace keeps its names.
         let prefix = if rand::random() { "n" } else { "staging" };
         let entry =
@@ -97,7 +97,7 @@ impl Machine {
                 write(flags::MEMBERS_FILE, &(entries(machine_set, url) + "n9=htt"))
             }
             Listing::Strangers => {
-                write(flags::MEMBERS_FILE, &format!("other={}", url(MEMBERS_MAX)))
+                write(flags::MEMBERS_FILE, &format!("other={}", url(MAX_MEMBERS)))
             }
             Listing::OtherUrls(machine_set) => {
                 write(flags::MEMBERS_FILE, &entries(machine_set, second_url))

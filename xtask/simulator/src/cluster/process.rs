@@ -112,9 +112,12 @@ impl Cluster {
             let event = (system::now(), machine_id, MembersFileEvent::FindsNoCopy);
             self.journal.lock().history.members_file_events.push(event);
         }
-        let check_exit = |machine: &mut Machine| match self.settings.mistakes {
-            true => None,
-            false => machine.check_exit(&exit, &member.drive),
+        let check_exit = |machine: &mut Machine| {
+            if self.settings.mistakes {
+                None
+            } else {
+                machine.check_exit(&exit, &member.drive)
+            }
         };
         let violated_rule = self
             .state

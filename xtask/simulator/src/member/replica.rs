@@ -104,14 +104,15 @@ async fn start<S: AnyLedger>(setup: Setup, state: S) -> Result<Replica<S>, Start
         commands => builder.catch_up_commands(commands),
     };
     let initial_members = members.into_iter();
-    let builder = match machine_id < settings.members {
-        _ if is_survivor => builder
+    let builder = if is_survivor {
+        builder
             .bootstrap([(replica_id(machine_id), url(machine_id))])
             .cluster_name("recovered")
-            .recover_from(DIR),
-        true => builder
-            .bootstrap(initial_members.map(|(machine_id, url)| (replica_id(machine_id), url))),
-        false => initial_members.fold(builder, |builder, (_, url)| builder.join(url)),
+            .recover_from(DIR)
+    } else if machine_id < settings.members {
+        builder.bootstrap(initial_members.map(|(machine_id, url)| (replica_id(machine_id), url)))
+    } else {
+        initial_members.fold(builder, |builder, (_, url)| builder.join(url))
     };
     builder.start(state).await
 }
@@ -178,13 +179,12 @@ async fn handle_request<S: AnyLedger>(
             has_token,
         } => {
             let command = (number, ".".repeat(bytes));
-            return Ok(summary(match has_token {
-                true => {
-                    replica
-                        .propose_once(Token::from(u128::from(number)), command)
-                        .await?
-                }
-                false => replica.propose(command).await?,
+            return Ok(summary(if has_token {
+                replica
+                    .propose_once(Token::from(u128::from(number)), command)
+                    .await?
+            } else {
+                replica.propose(command).await?
             }));
         }
         Request::Read => return replica.read(view).await,

@@ -206,9 +206,10 @@ pub(super) async fn wait_for_catch_up(client: &mut Client, member: usize) {
     let request = MemberListRequest { linearizable: true };
     loop {
         client.member = member;
-        let has_read = match client.cluster.settings.replica {
-            true => replicas::send_request(client, Request::Read).await.is_ok(),
-            false => client.call(request).await.is_ok(),
+        let has_read = if client.cluster.settings.replica {
+            replicas::send_request(client, Request::Read).await.is_ok()
+        } else {
+            client.call(request).await.is_ok()
         };
         if has_read {
             return;
@@ -222,12 +223,13 @@ pub(super) async fn wait_for_catch_up(client: &mut Client, member: usize) {
 pub(super) fn corrupt_files(disks: &Disks, part: Part, has_log_disk: bool) -> io::Result<()> {
     let data = &disks[Volume::Data as usize];
     let database = Path::new(DATABASE_PATH);
-    let (log, dir) = match has_log_disk {
-        true => (
+    let (log, dir) = if has_log_disk {
+        (
             &disks[Volume::Log as usize],
             Path::new(LOG_MOUNT).join("wal"),
-        ),
-        false => (data, "/data/member/wal".into()),
+        )
+    } else {
+        (data, "/data/member/wal".into())
     };
     let mut segments = log.list(&dir)?;
     segments.retain(|name| name.ends_with(".wal"));

@@ -14,7 +14,7 @@ use crate::{
     disk::empty_disks,
     history::InjectedFault,
     journal::Journal,
-    plan::{Fault, Listing, MEMBERS_MAX, machine_set},
+    plan::{Fault, Listing, MAX_MEMBERS, machine_set},
 };
 
 /// The machine that is added to the earlier cluster, and then forgotten.
@@ -55,7 +55,7 @@ impl Operator {
         let cluster = &self.cluster;
         let exclusive_guard = self.fault_lock.write().await;
         let members = self.converge().await;
-        let spare_machine = (0..MEMBERS_MAX).find(|machine| !members.contains(machine));
+        let spare_machine = (0..MAX_MEMBERS).find(|machine| !members.contains(machine));
         let Some(stray) = spare_machine.filter(|_| !members.is_empty()) else {
             return;
         };

@@ -22,7 +22,7 @@ use crate::{
     disk::{Disks, empty_disks},
     history::{InjectedFault, MembersFileEvent, RECOVERY_TIMEOUT},
     journal::Journal,
-    plan::{Fault, Listing, MEMBERS_MAX, Settings, machine_set},
+    plan::{Fault, Listing, MAX_MEMBERS, Settings, machine_set},
     system,
 };
 
@@ -48,7 +48,7 @@ impl Operator {
                 sleep(POLL_INTERVAL).await;
                 let mut links = cluster.network.traffic().into_keys();
                 if let Some((from, _)) =
-                    links.find(|link| link.0 >= MEMBERS_MAX && link.1 < MEMBERS_MAX)
+                    links.find(|link| link.0 >= MAX_MEMBERS && link.1 < MAX_MEMBERS)
                 {
                     return self.report_violation(
                         from,
@@ -130,7 +130,7 @@ impl Operator {
 
     /// Bootstraps a cluster with the same names and URLs on a separate network, and returns its members' volumes.
     async fn earlier_volumes(&self, size: usize) -> Vec<Disks> {
-        let members = size.clamp(1, MEMBERS_MAX);
+        let members = size.clamp(1, MAX_MEMBERS);
         let settings = Settings {
             members,
             ..self.cluster.settings.clone()

@@ -305,9 +305,10 @@ impl PlanBuilder {
         let trigger_probability = self.choose(&[0.3, 0.7]);
         let mut at_ms = self.random_start_ms();
         for _ in 0..count {
-            at_ms = match self.rng.random_bool(overlap_probability) {
-                true => at_ms + self.random_duration_ms() / 4,
-                false => self.random_start_ms(),
+            at_ms = if self.rng.random_bool(overlap_probability) {
+                at_ms + self.random_duration_ms() / 4
+            } else {
+                self.random_start_ms()
             };
             let has_trigger = !triggers.is_empty() && self.rng.random_bool(trigger_probability);
             let planned_fault = Strike {

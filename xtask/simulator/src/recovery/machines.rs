@@ -39,7 +39,7 @@ use crate::{
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// A recovery has fewer slow disk operations than this, both in the tool and in the server.
-const DISK_OPERATIONS_MAX: usize = 50;
+const MAX_DISK_OPERATIONS: usize = 50;
 
 /// The flags with which a member starts.
 #[derive(Clone, Copy, PartialEq)]
@@ -180,7 +180,7 @@ impl Machines {
 
     async fn wait_for_disk_operations(&self) {
         let wait = async {
-            for _ in 0..random_range(1..DISK_OPERATIONS_MAX) {
+            for _ in 0..random_range(1..MAX_DISK_OPERATIONS) {
                 self.journal.subscribe_to_trigger("disk: ").receive().await;
             }
         };
@@ -194,9 +194,10 @@ impl Machines {
             member.process.kill();
             member.exited.cancel();
         }
-        let (event, surviving): (_, fn(&FaultDisk) -> FaultDisk) = match random() {
-            true => ("is killed", FaultDisk::kill),
-            false => ("loses power", FaultDisk::crash),
+        let (event, surviving): (_, fn(&FaultDisk) -> FaultDisk) = if random() {
+            ("is killed", FaultDisk::kill)
+        } else {
+            ("loses power", FaultDisk::crash)
         };
         machine.disks = machine.disks.each_ref().map(surviving);
         self.network.leave(id);

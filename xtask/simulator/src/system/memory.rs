@@ -10,10 +10,10 @@ use super::{PROCESS, SIMULATED};
 use crate::scheduler::ProcessId;
 
 /// Maximum number of processes that are tracked separately. A run starts a few dozen.
-const PROCESSES_MAX: usize = 4096;
+const MAX_PROCESSES: usize = 4096;
 
-static ALLOCATED_BYTES: [AtomicUsize; PROCESSES_MAX] =
-    [const { AtomicUsize::new(0) }; PROCESSES_MAX];
+static ALLOCATED_BYTES: [AtomicUsize; MAX_PROCESSES] =
+    [const { AtomicUsize::new(0) }; MAX_PROCESSES];
 
 #[global_allocator]
 static ALLOCATOR: CountingAllocator = CountingAllocator;
@@ -24,7 +24,7 @@ pub fn allocated_bytes(process: ProcessId) -> usize {
 }
 
 fn counter(process: ProcessId) -> &'static AtomicUsize {
-    &ALLOCATED_BYTES[process % PROCESSES_MAX]
+    &ALLOCATED_BYTES[process % MAX_PROCESSES]
 }
 
 /// Stores the owning process in front of each block, because another process may free it.

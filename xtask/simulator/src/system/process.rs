@@ -87,10 +87,11 @@ impl Process {
 /// Returns the id of this process. Names of temporary files contain it.
 #[unsafe(no_mangle)]
 extern "C" fn getpid() -> pid_t {
-    match SIMULATED.get() {
-        true => PROCESS.get() as pid_t + 1,
+    if SIMULATED.get() {
+        PROCESS.get() as pid_t + 1
+    } else {
         // SAFETY: this is the type of that function.
-        false => unsafe { libc_function::<extern "C" fn() -> pid_t>(c"getpid")() },
+        unsafe { libc_function::<extern "C" fn() -> pid_t>(c"getpid")() }
     }
 }
 

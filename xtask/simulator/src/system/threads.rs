@@ -79,9 +79,12 @@ fn futex_wait(futex: &AtomicU32, value: u32, timeout: Option<(Duration, bool)>) 
     }
     let event = Event::Futex(futex.as_ptr() as usize);
     yield_to_scheduler(|scheduler| {
-        let deadline = timeout.map(|(time, is_absolute)| match is_absolute {
-            true => clock::deadline_at(scheduler, time),
-            false => clock::deadline_after(scheduler, time),
+        let deadline = timeout.map(|(time, is_absolute)| {
+            if is_absolute {
+                clock::deadline_at(scheduler, time)
+            } else {
+                clock::deadline_after(scheduler, time)
+            }
         });
         scheduler.sleep(Some(event), deadline);
     });

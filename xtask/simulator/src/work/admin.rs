@@ -28,7 +28,7 @@ use crate::{
 
 /// Maximum time until an alarm is cleared.
 const MAX_ALARM_DURATION: Duration = Duration::from_secs(3);
-/// Maximum time until a downgrade is cancelled. The leader lowers the cluster version within 4 s.
+/// Maximum time until a downgrade is canceled. The leader lowers the cluster version within 4 s.
 const MAX_DOWNGRADE_DURATION: Duration = Duration::from_secs(12);
 
 pub async fn compact(client: &mut Client) -> Result<()> {

@@ -57,15 +57,16 @@ pub async fn run_session(mut client: Client, task: Task) {
     }
 }
 
-/// Renews a lease until it is gone or `done` is cancelled: either every third of its TTL, or always around the time it
+/// Renews a lease until it is gone or `done` is canceled: either every third of its TTL, or always around the time it
 /// expires.
 async fn keep_alive(mut client: Client, id: i64, ttl: Duration, done: &CancellationToken) {
     let is_late = client.rng.random_ratio(1, 3);
     client.timeout = ttl / client.rng.random_range(2..20);
     loop {
-        let delay = match is_late {
-            true => ttl.mul_f64(client.rng.random_range(0.8..1.3)),
-            false => ttl / 3,
+        let delay = if is_late {
+            ttl.mul_f64(client.rng.random_range(0.8..1.3))
+        } else {
+            ttl / 3
         };
         if timeout(delay, done.cancelled()).await.is_ok() {
             return;

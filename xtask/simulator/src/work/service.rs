@@ -30,15 +30,16 @@ const TTL_SECS: i64 = 8;
 /// Puts or reads a key.
 pub async fn put_or_read(client: &mut Client, writes: bool) {
     // The history records the responses.
-    match writes {
-        true => drop(
+    if writes {
+        drop(
             send_with_failover(client, |client| {
                 let key = random_key(client);
                 put_request(client, key, 0)
             })
             .await,
-        ),
-        false => drop(send_with_failover(client, read_request).await),
+        )
+    } else {
+        drop(send_with_failover(client, read_request).await)
     }
 }
 

@@ -26,7 +26,7 @@ const MIN_DURATION: Duration = Duration::from_secs(4);
 /// Time for the member to commit the loaded keys.
 const SETTLE_DELAY: Duration = Duration::from_secs(5);
 /// The allowed increase in the p99 latency of puts. A scan that shares two cores with them costs a scheduler time slice.
-const PUT_DELAY_US_MAX: f64 = 5000.0;
+const MAX_PUT_DELAY_US: f64 = 5000.0;
 
 /// Runs one of the server's tools with `-w json`.
 pub fn run_tool_json(server: &Path, args: &[&str]) -> Result<Value> {
@@ -89,7 +89,7 @@ pub fn bench(keys: u64, case_filter: &str, binaries: &Binaries, report: &mut Rep
                 "du takes at most 1 s per million keys",
             );
             report.require(
-                busy_puts.p99_us <= idle_puts.p99_us + PUT_DELAY_US_MAX,
+                busy_puts.p99_us <= idle_puts.p99_us + MAX_PUT_DELAY_US,
                 "du adds at most 5 ms to the p99 of puts",
             );
             report.require(

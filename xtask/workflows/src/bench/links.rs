@@ -90,9 +90,10 @@ pub fn bench(case_filter: &str, binaries: &Binaries, report: &mut Report) -> Res
     let node_bin = ("ours", &*server);
     let baseline_server = (baseline.name, &*baseline.binary);
     for case in cases {
-        let values = match case.has_real_objects {
-            true => workspace::or_skip(kubernetes::objects(&server))?,
-            false => Some(Vec::from_iter((0..8).map(|_| random_value()))),
+        let values = if case.has_real_objects {
+            workspace::or_skip(kubernetes::objects(&server))?
+        } else {
+            Some(Vec::from_iter((0..8).map(|_| random_value())))
         };
         let Some(values) = values else { continue };
         let tcp_seconds = block_on(plain_tcp_seconds(&case)).context("plain TCP")?;
@@ -133,12 +134,12 @@ fn cases() -> impl Iterator<Item = LinkCase> {
         .map(|(mb, ms)| (mb, ms, false, false))
         .chain([(10, 30, false, true), (10, 30, true, false)])
         .map(|(mb, ms, has_real_objects, has_writes)| LinkCase {
-            name: match has_real_objects {
-                true => format!("Kubernetes objects, at {mb} MB/s and {ms} ms"),
-                false if has_writes => {
-                    format!("during writes of {} MB/s, at {mb} MB/s and {ms} ms", mb / 5)
-                }
-                false => format!("{mb} MB/s, {ms} ms"),
+            name: if has_real_objects {
+                format!("Kubernetes objects, at {mb} MB/s and {ms} ms")
+            } else if has_writes {
+                format!("during writes of {} MB/s, at {mb} MB/s and {ms} ms", mb / 5)
+            } else {
+                format!("{mb} MB/s, {ms} ms")
             },
             shape: LinkShape {
                 bytes_per_second: mb as f64 * 1e6,
@@ -238,9 +239,10 @@ fn measure(case: &LinkCase, values: &[Bytes], binaries: [&Path; 3]) -> Result<Ve
                 key: "steady".into(),
                 ..RangeRequest::default()
             }))?;
-            match block_on(follower.hash_kv(revision))? == block_on(leader.hash_kv(revision))? {
-                true => Ok(measurement),
-                false => bail!("the follower has other data than the leader"),
+            if block_on(follower.hash_kv(revision))? == block_on(leader.hash_kv(revision))? {
+                Ok(measurement)
+            } else {
+                bail!("the follower has other data than the leader")
             }
         };
         let log_catch_up = catch_up(backlog_txns(values, case.bytes), 4, false)?;

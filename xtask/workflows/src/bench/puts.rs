@@ -17,8 +17,8 @@ use crate::{
 /// Number of clients that put many keys.
 const LOADERS: usize = 16;
 /// The maximum number of keys in one transaction, and of bytes in their values.
-const TXN_KEYS_MAX: u64 = 100;
-const TXN_BYTES_MAX: u64 = 1 << 20;
+const MAX_TXN_KEYS: u64 = 100;
+const MAX_TXN_BYTES: u64 = 1 << 20;
 /// The maximum number of attempts at one write.
 const MAX_WRITE_ATTEMPTS: usize = 4;
 /// Size of a single value.
@@ -32,7 +32,7 @@ pub fn key_name(number: u64) -> String {
 /// Puts the keys with these numbers.
 pub async fn load(endpoint: &str, keys: Range<u64>, value_bytes: usize) -> Result<()> {
     let clients = vec![Client::lazy(endpoint)?; LOADERS];
-    let per_txn = (TXN_BYTES_MAX / value_bytes.max(1) as u64).clamp(1, TXN_KEYS_MAX);
+    let per_txn = (MAX_TXN_BYTES / value_bytes.max(1) as u64).clamp(1, MAX_TXN_KEYS);
     let end = keys.end;
     let batch_starts = keys.step_by(per_txn as usize);
     let write = move |client: Client, first: u64| async move {

@@ -15,7 +15,7 @@ const NOISE: f64 = 1.25;
 /// The additional factor for a [`Kind::NoisyCost`].
 const TAIL_NOISE: f64 = 2.0;
 /// The minimum throughput with a backup, relative to the throughput without one.
-const BACKUP_THROUGHPUT_RATIO_MIN: f64 = 0.9;
+const MIN_BACKUP_THROUGHPUT_RATIO: f64 = 0.9;
 
 /// What node-bin is compared with, which determines the expected ratios.
 pub enum Reference {
@@ -53,7 +53,7 @@ impl Reference {
                 (cell.and_then(Cell::ratio), NOISE * NOISE)
             }
             Reference::OtherBuild | Reference::EtcdTools => (Some(1.0), NOISE),
-            Reference::WithoutBackup => (Some(BACKUP_THROUGHPUT_RATIO_MIN), NOISE),
+            Reference::WithoutBackup => (Some(MIN_BACKUP_THROUGHPUT_RATIO), NOISE),
         };
         let ratio = ratio(measurement.name, values);
         // Memory growth can be negative, and the mean of zero requests is NaN.
@@ -71,9 +71,10 @@ impl Reference {
         let pairs = values[0].iter().zip(values[1]);
         let good_pairs = pairs.filter(|(node_bin, baseline)| **node_bin >= **baseline * expected);
         let is_steady_loss = matches!(self, Reference::WithoutBackup) && good_pairs.count() <= 1;
-        match is_worse || is_steady_loss {
-            true => (Outcome::Failed, Some(expected)),
-            false => (Outcome::Passed, Some(expected)),
+        if is_worse || is_steady_loss {
+            (Outcome::Failed, Some(expected))
+        } else {
+            (Outcome::Passed, Some(expected))
         }
     }
 }

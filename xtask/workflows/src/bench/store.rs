@@ -69,9 +69,10 @@ pub fn bench(options: &cli::Store, binaries: &Binaries, report: &mut Report) -> 
     let clients = Clients::build()?;
     let node_bin_rows = measure(&server, options, &clients)?;
     // With more keys, etcd would take hours.
-    let baseline_rows = match options.only_ours || options.keys > cli::Store::DEFAULT_KEYS {
-        true => Vec::new(),
-        false => measure(&binaries.baseline()?.binary, options, &clients)?,
+    let baseline_rows = if options.only_ours || options.keys > cli::Store::DEFAULT_KEYS {
+        Vec::new()
+    } else {
+        measure(&binaries.baseline()?.binary, options, &clients)?
     };
     println!(
         "{} keys with {} bytes each",
@@ -85,9 +86,10 @@ pub fn bench(options: &cli::Store, binaries: &Binaries, report: &mut Report) -> 
             .iter()
             .find(|measurement| measurement.name == ELECTIONS_MEASUREMENT)
         {
-            let outcome = match elections.value == 0.0 {
-                true => Outcome::Passed,
-                false => Outcome::Failed,
+            let outcome = if elections.value == 0.0 {
+                Outcome::Passed
+            } else {
+                Outcome::Failed
             };
             report.record_check(outcome, format!("{step}: {} elections", elections.value));
         }

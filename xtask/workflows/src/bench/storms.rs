@@ -155,9 +155,10 @@ pub fn bench(
             }
         }
         report.record(&name, &[measurements], &baseline_rounds);
-        let outcome = match violations.is_empty() {
-            true => Outcome::Passed,
-            false => Outcome::Failed,
+        let outcome = if violations.is_empty() {
+            Outcome::Passed
+        } else {
+            Outcome::Failed
         };
         let violations = violations.join("; ");
         println!("  {outcome}  {violations}");

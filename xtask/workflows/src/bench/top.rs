@@ -21,7 +21,7 @@ const RANGES: u32 = 4000;
 /// The first wildcard also matches older builds, where the module is `node_api::grpc`.
 const DISPATCH: &str = "node_*grpc::methods::*::serve::{{closure}}";
 const CONNECTION: &str = "<node_api::client_port::http2::Http2<*Future>::poll";
-const OVERHEAD_MAX: f64 = 0.01;
+const MAX_OVERHEAD: f64 = 0.01;
 
 pub fn bench(case_filter: &str, binaries: &Binaries, report: &mut Report) -> Result<()> {
     let Some(baseline) = binaries
@@ -43,7 +43,7 @@ pub fn bench(case_filter: &str, binaries: &Binaries, report: &mut Report) -> Res
     ];
     report.add("counting", &[measurements], &[]);
     report.require(
-        added_instructions <= total * OVERHEAD_MAX,
+        added_instructions <= total * MAX_OVERHEAD,
         "counting adds at most 1% to a serializable range",
     );
     Ok(())

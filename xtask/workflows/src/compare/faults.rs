@@ -238,9 +238,10 @@ fn run_row(row: Row, server: &Path, etcd: &Path, checks_timings: bool) -> Result
             "\n{}",
             verdict::table(&title, &node_bin_record, &etcd_record)
         );
-        regressions = match checks_timings {
-            true => verdict::regressions(&node_bin_record, &etcd_record),
-            false => verdict::non_timing_regressions(&node_bin_record, &etcd_record),
+        regressions = if checks_timings {
+            verdict::regressions(&node_bin_record, &etcd_record)
+        } else {
+            verdict::non_timing_regressions(&node_bin_record, &etcd_record)
         };
         if regressions.is_empty() {
             return Ok(pass_outcome);

@@ -13,7 +13,7 @@ use crate::watch_stream::is_delete;
 
 pub const LOCK: &str = "locks/counter";
 /// Minimum number of lock holders in a run.
-const HOLDERS_MIN: usize = 50;
+const MIN_HOLDERS: usize = 50;
 pub const COUNTER: &str = "counter";
 
 /// A value of the counter: the number, and the key of the lock it was written under.
@@ -64,8 +64,8 @@ impl LockResponses {
             "a lock had {acquisitions} holders in turn, who counted to {increments}; {expirations} abandoned their lease, {} used node-client",
             self.node_client_acquisitions
         );
-        if acquisitions < HOLDERS_MIN || expirations == 0 || self.node_client_acquisitions == 0 {
-            bail!("less than {HOLDERS_MIN} holders, no abandoned lease, or none with node-client");
+        if acquisitions < MIN_HOLDERS || expirations == 0 || self.node_client_acquisitions == 0 {
+            bail!("less than {MIN_HOLDERS} holders, no abandoned lease, or none with node-client");
         }
         Ok(())
     }

@@ -18,9 +18,9 @@ use super::{
 use crate::client::block_on;
 
 /// Maximum time from `helm install` until all pods are ready.
-const INSTALL_TIME_MAX: Duration = Duration::from_secs(60);
+const MAX_INSTALL_TIME: Duration = Duration::from_secs(60);
 /// Maximum time without an acknowledged write during a rolling upgrade.
-const UPGRADE_PAUSE_MAX: Duration = Duration::from_secs(2);
+const MAX_UPGRADE_PAUSE: Duration = Duration::from_secs(2);
 /// The chart's default for `restore.path`.
 const SNAPSHOT_PATH: &str = "/var/lib/etcd/restore.db";
 
@@ -35,8 +35,8 @@ pub fn install(namespace: &Namespace, artifacts: &Artifacts) -> Result<()> {
         let elapsed = started.elapsed();
         release.report(format!("ready after {elapsed:.0?}"));
         ensure!(
-            elapsed <= INSTALL_TIME_MAX,
-            "{} was not ready within {INSTALL_TIME_MAX:?}",
+            elapsed <= MAX_INSTALL_TIME,
+            "{} was not ready within {MAX_INSTALL_TIME:?}",
             release.name
         );
         workload.verify(&release)?;
@@ -73,8 +73,8 @@ pub fn upgrade(namespace: &Namespace, artifacts: &Artifacts) -> Result<()> {
         "the upgrade changed a member's ID"
     );
     ensure!(
-        after.longest_pause <= UPGRADE_PAUSE_MAX,
-        "writes paused for {:.1?}, but at most {UPGRADE_PAUSE_MAX:?} is allowed; see \"Upgrade\" in node-bin/docs/helm.md",
+        after.longest_pause <= MAX_UPGRADE_PAUSE,
+        "writes paused for {:.1?}, but at most {MAX_UPGRADE_PAUSE:?} is allowed; see \"Upgrade\" in node-bin/docs/helm.md",
         after.longest_pause
     );
     release.uninstall()
@@ -243,7 +243,7 @@ fn check_pods_wait(release: &Release) -> Result<()> {
                 .kubectl(&format!("exec {pod} -- etcdctl version"))
         })?;
     }
-    thread::sleep(INSTALL_TIME_MAX);
+    thread::sleep(MAX_INSTALL_TIME);
     for pod in release.pods()? {
         ensure!(
             pod.ready_since.is_err() && pod.restarts == 0,

@@ -126,9 +126,12 @@ fn wait_for_corrupt_alarm(client: &Client, revision: i64) -> Result<u64> {
 fn expect_startup_failure(cluster: &mut Cluster, index: usize) -> Result<()> {
     const REASON: &str = "found data inconsistency with peers";
     let member = &mut cluster.members[index];
-    eventually(DETECTION_TIMEOUT, || match member.is_running() {
-        true => bail!("n{index} runs although its data differs from its peers"),
-        false => Ok(()),
+    eventually(DETECTION_TIMEOUT, || {
+        if member.is_running() {
+            bail!("n{index} runs although its data differs from its peers")
+        } else {
+            Ok(())
+        }
     })?;
     ensure!(
         workspace::read(&member.log_path)?.contains(REASON),

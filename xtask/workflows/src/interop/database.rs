@@ -22,7 +22,7 @@ const ROUNDS: u64 = 60;
 const COMMITS: usize = 12;
 /// Memory for the page cache, in bytes.
 const CACHE_BYTES: usize = 1 << 20;
-const VALUE_BYTES_MAX: usize = 30_000;
+const MAX_VALUE_BYTES: usize = 30_000;
 
 pub(super) fn alternate_engines(_: &Path, _: &GoEtcd) -> Result<()> {
     let bbolt_tool = go_etcd::build_peer("bolt")?;
@@ -70,7 +70,7 @@ fn commit_random_changes(path: &Path, round: u64) -> Result<String, BoltError> {
         );
         for key in next_key..next_key + rng.random_range(0..200) {
             let is_long = rng.random_ratio(1, 40);
-            let len = rng.random_range(0..if is_long { VALUE_BYTES_MAX } else { 300 });
+            let len = rng.random_range(0..if is_long { MAX_VALUE_BYTES } else { 300 });
             rows.insert(key.to_be_bytes().to_vec(), Some(vec![key as u8; len]));
         }
         let mut meta_rows: BTreeMap<String, Vec<u8>> = BTreeMap::new();

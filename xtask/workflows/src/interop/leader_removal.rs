@@ -44,9 +44,10 @@ fn remove_leader(cluster: &mut Cluster) -> Result<bool> {
     eventually(CHANGE_TIMEOUT, || {
         let response = block_on(client.call(MemberRemoveRequest { id })).map(drop);
         has_succeeded |= response.is_ok();
-        match leader.is_running() {
-            true => bail!("the leader still runs, and answers {response:?}"),
-            false => Ok(()),
+        if leader.is_running() {
+            bail!("the leader still runs, and answers {response:?}")
+        } else {
+            Ok(())
         }
     })?;
     eventually(CHANGE_TIMEOUT, || {

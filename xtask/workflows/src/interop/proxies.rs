@@ -92,9 +92,10 @@ fn nginx(dir: &Path, routes: &Routes, keep_alive: bool) -> Result<Command> {
     for temp_dir in ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"] {
         write!(http, "{temp_dir}_temp_path {temp_dir};")?;
     }
-    http += match keep_alive {
-        true => "proxy_http_version 1.1; proxy_set_header Connection '';",
-        false => "keepalive_timeout 0;",
+    http += if keep_alive {
+        "proxy_http_version 1.1; proxy_set_header Connection '';"
+    } else {
+        "keepalive_timeout 0;"
     };
     for (index, (proxy_address, member)) in routes.iter().enumerate() {
         write!(

@@ -65,9 +65,10 @@ fn truncate(file: &Path, pages: u64) -> io::Result<()> {
 
 pub(super) fn repair(server: &Path, etcd: &GoEtcd) -> Result<()> {
     // In 3.5, `etcdctl` can still restore snapshots.
-    let restorer = match etcd.version.starts_with("3.5") {
-        true => etcd.etcdctl.clone(),
-        false => GoEtcd::obtain(REFERENCE_RELEASE)?.etcdutl()?,
+    let restorer = if etcd.version.starts_with("3.5") {
+        etcd.etcdctl.clone()
+    } else {
+        GoEtcd::obtain(REFERENCE_RELEASE)?.etcdutl()?
     };
     Cluster::new(&[&etcd.etcd], &["--snapshot-count=200"])?.run(|cluster| {
         let hashes = populate(&cluster.members[0].client_url)?;

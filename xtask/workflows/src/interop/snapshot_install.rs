@@ -61,9 +61,12 @@ fn interrupt_and_finish_install(
         fs::rename(&database, &backup_path).and_then(|()| fs::create_dir_all(database.join("x")));
     block_result.with_context(|| format!("cannot replace {}", database.display()))?;
     receiver.process()?.signal("CONT")?;
-    let exit_result = eventually(RECEIVE_TIMEOUT, || match receiver.is_running() {
-        true => bail!("no snapshot is installed"),
-        false => Ok(()),
+    let exit_result = eventually(RECEIVE_TIMEOUT, || {
+        if receiver.is_running() {
+            bail!("no snapshot is installed")
+        } else {
+            Ok(())
+        }
     });
     exit_result
         .and_then(|()| check_snapshot_received(&receiver.data_dir))

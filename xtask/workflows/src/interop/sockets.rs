@@ -49,9 +49,10 @@ pub fn sockets(server: &Path, etcd: &GoEtcd) -> Result<()> {
         }
         println!("etcdctl and curl use the sockets of both servers");
         cluster.members[0].terminate()?;
-        match Path::new(&socket("n0")).exists() {
-            true => bail!("the socket of a stopped member is still there"),
-            false => Ok(()),
+        if Path::new(&socket("n0")).exists() {
+            bail!("the socket of a stopped member is still there")
+        } else {
+            Ok(())
         }
     })
 }

@@ -57,9 +57,10 @@ impl Connection {
     pub async fn send(&self, method: Method, path: &str, object: &Value) -> Result<Value> {
         let text = self.fetch_body(method, path, object.to_string()).await?;
         let stored_object: Value = serde_json::from_str(&text).unwrap_or_default();
-        match stored_object["metadata"]["resourceVersion"].is_string() {
-            true => Ok(stored_object),
-            false => bail!("{ERROR_CONTEXT}: {text}"),
+        if stored_object["metadata"]["resourceVersion"].is_string() {
+            Ok(stored_object)
+        } else {
+            bail!("{ERROR_CONTEXT}: {text}")
         }
     }
 

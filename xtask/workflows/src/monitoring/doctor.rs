@@ -162,9 +162,10 @@ fn check_faulty_cluster(server: &Path, binary: &Path, fault: Fault, role: Role) 
             .as_str()
             .is_some_and(|name| name != FAULTY_MEMBER)
     };
-    match findings.iter().any(is_expected) && !findings.iter().any(blames_another_member) {
-        true => follow_advice(server, &mut cluster).map(|()| messages.join("; ")),
-        false => bail!("the findings are {}", Value::from(findings)),
+    if findings.iter().any(is_expected) && !findings.iter().any(blames_another_member) {
+        follow_advice(server, &mut cluster).map(|()| messages.join("; "))
+    } else {
+        bail!("the findings are {}", Value::from(findings))
     }
 }
 

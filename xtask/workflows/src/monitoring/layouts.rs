@@ -443,7 +443,7 @@ fn false_corrupt_alarm(operator: &mut Operator<'_, '_>) -> Result<()> {
     operator.etcdctl(LEADER, "alarm disarm")
 }
 
-/// Packets to a follower's peer port are lost, but it still gets entries over the connections that it has dialled.
+/// Packets to a follower's peer port are lost, but it still gets entries over the connections that it has dialed.
 fn firewall(operator: &mut Operator<'_, '_>) -> Result<()> {
     // A node-bin member keeps working through its pipeline, so the fault is not visible from the leader alone.
     if operator.has_layout(Layout::Forwarded) {

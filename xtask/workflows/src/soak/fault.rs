@@ -133,10 +133,14 @@ impl Fault {
     ) -> Result<()> {
         let alarms = || anyhow::Ok(block_on(peer_client.call(AlarmRequest::default()))?.alarms);
         let member = &mut cluster.members[index];
-        let symptom = eventually(HEAL_TIMEOUT, || match member.is_running() {
-            false => Ok("ends"),
-            true if !alarms()?.is_empty() => Ok("raises the alarm"),
-            true => bail!("it runs without an alarm\n{}", member.log_tail()),
+        let symptom = eventually(HEAL_TIMEOUT, || {
+            if !member.is_running() {
+                Ok("ends")
+            } else if !alarms()?.is_empty() {
+                Ok("raises the alarm")
+            } else {
+                bail!("it runs without an alarm\n{}", member.log_tail())
+            }
         })?;
         if member.data_dir.join("member.healing").exists()
             || !member.data_dir.join("member/snap/db").exists()

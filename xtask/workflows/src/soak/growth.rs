@@ -11,9 +11,9 @@ use anyhow::{Context, Result, ensure};
 use crate::{bench::usage::resident_bytes, cluster::Member};
 
 /// Maximum ratio of the peak in the second half to the peak in the first half.
-const GROWTH_MAX: f64 = 1.5;
+const MAX_GROWTH: f64 = 1.5;
 /// Maximum permanent increase in the number of threads. It allows for threads that are started lazily.
-const EXTRA_THREADS_MAX: u64 = 2;
+const MAX_EXTRA_THREADS: u64 = 2;
 
 /// The resources that a member uses at one moment.
 #[derive(Clone, Copy)]
@@ -72,7 +72,7 @@ pub(super) fn check(samples: &[Usage]) -> Result<()> {
         let second_peak = peak(second_half, resource);
         println!("peak {name}: {first_peak} in the first half, {second_peak} in the second");
         ensure!(
-            second_peak as f64 <= GROWTH_MAX * first_peak as f64,
+            second_peak as f64 <= MAX_GROWTH * first_peak as f64,
             "a member's {name} keeps growing"
         );
     }
@@ -84,7 +84,7 @@ pub(super) fn check(samples: &[Usage]) -> Result<()> {
     let final_threads = last_tenth.iter().map(|usage| usage.threads).min();
     if let (Some(initial_threads), Some(final_threads)) = (initial_threads, final_threads) {
         ensure!(
-            final_threads <= initial_threads + EXTRA_THREADS_MAX,
+            final_threads <= initial_threads + MAX_EXTRA_THREADS,
             "a member's number of threads keeps growing: from {initial_threads} to {final_threads}"
         );
     }

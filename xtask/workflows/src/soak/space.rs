@@ -168,12 +168,13 @@ fn fill_with_live_data(cluster: &mut Cluster) -> Result<()> {
         let node_bin_id = member_id(&clients[1], &cluster.members[0].peer_url)?;
         let alarm_count = eventually(FREE_SPACE_TIMEOUT, || {
             let alarms = block_on(clients[0].call(AlarmRequest::default()))?.alarms;
-            match alarms
+            if alarms
                 .iter()
                 .any(|alarm| Some(alarm.member_id) == node_bin_id)
             {
-                true => bail!("our alarm stays"),
-                false => Ok(alarms.len()),
+                bail!("our alarm stays")
+            } else {
+                Ok(alarms.len())
             }
         })?;
         cluster.members[0].kill();

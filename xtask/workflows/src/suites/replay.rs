@@ -155,9 +155,10 @@ impl Changes {
         known_revision: i64,
     ) -> Result<()> {
         let has_failed = response["Failure"] == true;
-        let branch = match has_failed {
-            true => &txn["OperationsOnFailure"],
-            false => &txn["OperationsOnSuccess"],
+        let branch = if has_failed {
+            &txn["OperationsOnFailure"]
+        } else {
+            &txn["OperationsOnSuccess"]
         };
         let steps = || list(branch).iter().zip(list(&response["Results"]));
         let has_writes = steps().any(|(step, result)| {

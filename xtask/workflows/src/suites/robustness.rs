@@ -85,9 +85,10 @@ pub fn robustness(
     use_etcd: bool,
 ) -> Result<()> {
     let test_suite = Release::new(release, &format!("{release}-robustness"))?;
-    let server = match use_etcd {
-        true => gofail::build_server(release)?,
-        false => build_server()?,
+    let server = if use_etcd {
+        gofail::build_server(release)?
+    } else {
+        build_server()?
     };
     // A later build must not replace the server between two rounds.
     let copy = test_suite.dir.join("server");

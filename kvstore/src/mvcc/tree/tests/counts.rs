@@ -6,10 +6,10 @@ use proptest::{collection::vec, prelude::*};
 
 use crate::mvcc::{
     KeyInterval, Revision,
-    block::BLOCK_KEYS_MAX,
+    block::MAX_BLOCK_KEYS,
     history::placeholder_shape,
     index::{BelowFloor, Index},
-    tree::{INNER_NODE_BLOCKS_MAX, Tree},
+    tree::{MAX_INNER_NODE_BLOCKS, Tree},
 };
 
 const KEYS: u32 = 1500;
@@ -104,7 +104,7 @@ proptest! {
 
 #[test]
 fn a_count_visits_only_boundary_blocks_and_blocks_that_gained_or_lost_keys() {
-    let keys = 4 * INNER_NODE_BLOCKS_MAX * BLOCK_KEYS_MAX;
+    let keys = 4 * MAX_INNER_NODE_BLOCKS * MAX_BLOCK_KEYS;
     let index = Index::new(Tree::default());
     for (main, stride) in [(2, 1), (3, 100)] {
         for key in (0..keys as u32).step_by(stride) {
@@ -116,7 +116,7 @@ fn a_count_visits_only_boundary_blocks_and_blocks_that_gained_or_lost_keys() {
         }
     }
     let rest = KeyInterval::From(&5u32.to_be_bytes());
-    let one_descent = INNER_NODE_BLOCKS_MAX + BLOCK_KEYS_MAX;
+    let one_descent = MAX_INNER_NODE_BLOCKS + MAX_BLOCK_KEYS;
     let (key_count, work) = count(&index, rest, Revision::after(2));
     assert_eq!(key_count, keys - 5);
     assert!(work <= one_descent, "{work}");

@@ -12,7 +12,7 @@ use kvstore::pb::nodebinpb::Counts;
 use rustc_hash::FxHashMap;
 
 /// Maximum number of keys in a sketch. A hash table grows when it is 7/8 full.
-pub(super) const KEYS_MAX: usize = 512 / 8 * 7;
+pub(super) const MAX_KEYS: usize = 512 / 8 * 7;
 /// Number of keys that survive when the sketch is full.
 const SURVIVORS: usize = 128;
 /// Maximum number of keys in a sealed sketch.
@@ -85,13 +85,13 @@ impl<K: Copy + Eq + Hash> Sketch<K> {
             counter.credit += delta.credit;
             return;
         }
-        if self.counters.len() == KEYS_MAX {
+        if self.counters.len() == MAX_KEYS {
             let mut survivors = self.take_heaviest(SURVIVORS);
             self.counters.extend(survivors.drain(..));
             self.buffer = survivors;
         }
         self.counters.insert(*key, delta);
-        debug_assert!(self.counters.capacity() <= KEYS_MAX);
+        debug_assert!(self.counters.capacity() <= MAX_KEYS);
     }
 
     /// Empties the sketch, and returns the `count` keys with the most credit.

@@ -5,10 +5,10 @@ use std::{
     net::{IpAddr, Ipv6Addr},
 };
 
-use kvstore::grouping::GROUP_BYTES_MAX;
+use kvstore::grouping::MAX_GROUP_BYTES;
 
 /// The name of a key group.
-pub(crate) type Prefix = InlineName<GROUP_BYTES_MAX>;
+pub(crate) type Prefix = InlineName<MAX_GROUP_BYTES>;
 /// The start of a user name.
 pub(crate) type User = InlineName<48>;
 

@@ -6,7 +6,7 @@ use proptest::prelude::{ProptestConfig, proptest};
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 use super::{
-    sketch::{Counter, KEYS_MAX},
+    sketch::{Counter, MAX_KEYS},
     *,
 };
 
@@ -91,7 +91,7 @@ fn a_flood_of_distinct_sources_is_kept_for_15_minutes_in_less_than_8_mb() {
     let summary = meter.summary(now, Duration::MAX);
     assert_eq!(now - summary.start, Duration::from_secs(15 * 60));
     assert_eq!(summary.total.requests, 90_000);
-    assert!(meter.pending.own().lock().capacity() * meter.pending.all().count() <= PENDING_MAX);
+    assert!(meter.pending.own().lock().capacity() * meter.pending.all().count() <= MAX_PENDING);
 
     let slot_bytes = |slot: &Arc<Slot>| {
         size_of_val(&*slot.sources.counters)
@@ -105,7 +105,7 @@ fn a_flood_of_distinct_sources_is_kept_for_15_minutes_in_less_than_8_mb() {
         + size_of::<(Ipv6Addr, Counter)>()
         + 2 * size_of::<(Prefix, Counter)>();
     let table_bytes =
-        (PENDING_MAX * size_of::<(Source, Counter)>() + 4 * KEYS_MAX * entry_bytes) * 8 / 7;
+        (MAX_PENDING * size_of::<(Source, Counter)>() + 4 * MAX_KEYS * entry_bytes) * 8 / 7;
     assert!(
         finished_bytes + table_bytes < 8_000_000,
         "{finished_bytes} + {table_bytes}"

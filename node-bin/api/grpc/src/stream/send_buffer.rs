@@ -1,6 +1,6 @@
 //! The send buffer of a streaming RPC.
 //!
-//! Invariant: the buffer holds at most `UNSENT_BYTES_MAX` plus one response, or the frames from a single call to
+//! Invariant: the buffer holds at most `MAX_UNSENT_BYTES` plus one response, or the frames from a single call to
 //! `replace`. A stream of events, such as a watch, must obtain a memory permit before it puts a large response into an
 //! empty buffer.
 
@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Senders wait once the send buffer holds this many bytes.
-pub(super) const UNSENT_BYTES_MAX: usize = 64 << 10;
+pub(super) const MAX_UNSENT_BYTES: usize = 64 << 10;
 
 /// A response that encodes itself directly into the send buffer.
 pub trait Encode {
@@ -153,16 +153,16 @@ impl SendBuffer {
                 break AppendOutcome::All;
             };
             if !frames.is_empty() {
-                if frames.len().max(length) >= UNSENT_BYTES_MAX {
+                if frames.len().max(length) >= MAX_UNSENT_BYTES {
                     break AppendOutcome::Partial;
                 }
             } else if let (None, Some(account)) = (&permit, self.account_if_permit_needed(length)) {
                 break AppendOutcome::NeedsPermit(account, length);
             }
             if let Some(response) = responses.next() {
-                if frames.is_empty() && length < UNSENT_BYTES_MAX && responses.peek().is_some() {
+                if frames.is_empty() && length < MAX_UNSENT_BYTES && responses.peek().is_some() {
                     // Reserve once instead of growing several times.
-                    frames.reserve(UNSENT_BYTES_MAX + length);
+                    frames.reserve(MAX_UNSENT_BYTES + length);
                 }
                 frames::append(length, |frames| response.encode(frames), frames);
             }

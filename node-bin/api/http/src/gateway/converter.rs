@@ -124,7 +124,7 @@ mod tests {
     use super::*;
     use crate::gateway::{routes::method, to_json};
 
-    const VALUE_BYTES_MAX: usize = 300;
+    const MAX_VALUE_BYTES: usize = 300;
 
     fn txn(results: Vec<Option<Response>>) -> TxnResponse {
         TxnResponse {
@@ -147,7 +147,7 @@ mod tests {
             lease: -1,
             ..Default::default()
         };
-        let kvs = [0, 1, VALUE_BYTES_MAX, 2].map(record).to_vec();
+        let kvs = [0, 1, MAX_VALUE_BYTES, 2].map(record).to_vec();
         let range = Response::ResponseRange(RangeResponse {
             kvs: kvs.clone(),
             more: true,
@@ -169,7 +169,7 @@ mod tests {
             let mut json = Vec::new();
             for chunk in encoded.chunks(size) {
                 json.extend(converter.convert(chunk).unwrap());
-                assert!(converter.partial_field.len() < VALUE_BYTES_MAX + MAX_FIELD_HEADER_BYTES);
+                assert!(converter.partial_field.len() < MAX_VALUE_BYTES + MAX_FIELD_HEADER_BYTES);
             }
             assert_eq!(str::from_utf8(&json), str::from_utf8(&expected), "{size}");
         }

@@ -23,7 +23,7 @@ use super::{BODY_TIMEOUT, MAX_INLINE_BYTES, documents::DocumentSplitter, from_js
 /// the remaining margin allows for escape sequences and whitespace.
 const JSON_SIZE_FACTOR: usize = 4;
 /// Maximum size of a document that is read without a memory permit.
-const UNCOUNTED_BYTES_MAX: usize = 8 << 10;
+const MAX_UNCOUNTED_BYTES: usize = 8 << 10;
 /// The size assumed for a large document of unknown length. It matches the JSON form of the largest request allowed by
 /// default.
 const ASSUMED_DOCUMENT_BYTES: usize = 2 << 20;
@@ -90,7 +90,7 @@ impl RequestReader {
             .unwrap_or(ASSUMED_DOCUMENT_BYTES)
             .min(self.max_json_bytes());
         loop {
-            if permit.is_none() && content_length.unwrap_or(json.len()) > UNCOUNTED_BYTES_MAX {
+            if permit.is_none() && content_length.unwrap_or(json.len()) > MAX_UNCOUNTED_BYTES {
                 if let Err(error) = permit
                     .insert(RequestPermit::new(&self.account, expected_len))
                     .granted()
@@ -154,7 +154,7 @@ impl RequestReader {
                 }
                 return self.convert(&json).map(Some);
             }
-            if documents.unread_bytes() > UNCOUNTED_BYTES_MAX {
+            if documents.unread_bytes() > MAX_UNCOUNTED_BYTES {
                 let permit = permit.get_or_insert_with(|| {
                     RequestPermit::new(&self.account, ASSUMED_DOCUMENT_BYTES)
                 });

@@ -30,7 +30,7 @@ use super::{MAX_INLINE_BYTES, converter::Converter, errors::ErrorFormat, to_json
 
 /// Maximum size of a unary response that has a `Content-Length`, as in Go. A larger one is sent as a single chunk,
 /// because HTTP libraries pass a chunk to the application in one piece, but other bodies as they arrive.
-const UNCHUNKED_BYTES_MAX: usize = 2048;
+const MAX_UNCHUNKED_BYTES: usize = 2048;
 
 /// Estimates a message's size as JSON, allowing a third for base64 and some more for field names.
 fn estimate_json_bytes(message_bytes: usize) -> usize {
@@ -57,7 +57,7 @@ pub(crate) async fn unary(
         offload.compute(convert).await
     };
     let json = result?.map_err(internal_error)?;
-    if is_chunked && json.len() > UNCHUNKED_BYTES_MAX {
+    if is_chunked && json.len() > MAX_UNCHUNKED_BYTES {
         return Ok(chunked(stream::iter([Ok(json.into())])));
     }
     Ok(with_grpc_content_type(build_response(

@@ -173,9 +173,10 @@ impl MockS3 {
 
     /// Returns the object for a successful read, and otherwise the response to send.
     fn handle(&self, request: &Request, body: Bytes) -> Result<Bytes, MockResponse> {
-        let key = match self.has_virtual_hosts && request.header("host").starts_with("backups.") {
-            true => Some(&request.path[..]),
-            false => request.path.strip_prefix("/backups"),
+        let key = if self.has_virtual_hosts && request.header("host").starts_with("backups.") {
+            Some(&request.path[..])
+        } else {
+            request.path.strip_prefix("/backups")
         };
         let key = key
             .ok_or(error_response(404, "NoSuchBucket"))?

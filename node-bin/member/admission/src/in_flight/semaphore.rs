@@ -212,7 +212,7 @@ impl Semaphore {
         self.metrics.used.set(self.used() as f64);
         drop(queue);
         for (permit_tx, permit) in grants {
-            // If the waiter has just been cancelled, its permit is dropped here. Dropping a permit takes the queue
+            // If the waiter has just been canceled, its permit is dropped here. Dropping a permit takes the queue
             // lock, so the lock must already be released.
             let _ = permit_tx.send(permit);
         }

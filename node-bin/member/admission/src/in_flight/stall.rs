@@ -71,7 +71,7 @@ struct StallTimer {
 }
 
 impl Stall {
-    /// Returns `Ready` once the client has stalled, after which the request should be cancelled. `progress` is a number
+    /// Returns `Ready` once the client has stalled, after which the request should be canceled. `progress` is a number
     /// that changes whenever the client makes progress, or `None` while the server is not waiting for the client.
     pub fn poll(
         &mut self,

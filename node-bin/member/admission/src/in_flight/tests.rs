@@ -77,7 +77,7 @@ async fn a_waiter_times_out_only_if_its_queue_makes_no_progress() {
 }
 
 #[tokio::test]
-async fn a_cancelled_waiter_releases_its_queue_position_or_permit() {
+async fn a_canceled_waiter_releases_its_queue_position_or_permit() {
     let [holder, early, late, last] = accounts();
     let full_budget = holder.charge(Kind::Request, BUDGET);
     let [early, late, mut last] =

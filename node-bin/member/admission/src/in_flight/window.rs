@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 /// Minimum window size. It holds 500 small proposals, which is enough to fill a batch, or two proposals of 1 MiB.
-pub(super) const BYTES_MIN: usize = 2 << 20;
+pub(super) const MIN_BYTES: usize = 2 << 20;
 /// The queuing delay that is tolerated within Raft.
 const TOLERATED_QUEUING_DELAY: Duration = Duration::from_millis(25);
 /// Each latency sample changes the window by its proposal's size divided by this number, so a full window of proposals
@@ -35,9 +35,9 @@ pub(super) struct Window {
 
 impl Window {
     pub(super) fn new(bytes_max: usize) -> Window {
-        let bytes_max = bytes_max.max(BYTES_MIN);
+        let bytes_max = bytes_max.max(MIN_BYTES);
         Window {
-            bytes: bytes_max.min(2 * BYTES_MIN),
+            bytes: bytes_max.min(2 * MIN_BYTES),
             bytes_max,
             baseline: None,
         }
@@ -60,7 +60,7 @@ impl Window {
         self.baseline = Some(baseline);
         let step = sample.bytes / STEPS;
         if sample.latency > 2 * baseline + TOLERATED_QUEUING_DELAY {
-            self.bytes = self.bytes.saturating_sub(step).max(BYTES_MIN);
+            self.bytes = self.bytes.saturating_sub(step).max(MIN_BYTES);
         } else if sample.has_waiters {
             self.bytes = (self.bytes + step).min(self.bytes_max);
         }
@@ -126,16 +126,16 @@ mod tests {
     fn the_window_stays_within_bounds_and_does_not_grow_without_waiters() {
         let mut window = Window::new(16 * MIB);
         saturate(&mut window, MIB, 1);
-        assert_eq!(window.bytes(), BYTES_MIN);
+        assert_eq!(window.bytes(), MIN_BYTES);
         window.record_sample(Sample {
             bytes: MIB,
             latency: Duration::from_millis(1),
             was_alone: true,
             has_waiters: false,
         });
-        assert_eq!(window.bytes(), BYTES_MIN);
+        assert_eq!(window.bytes(), MIN_BYTES);
         saturate(&mut window, 10_000 * MIB, 1);
         assert_eq!(window.bytes(), 16 * MIB);
-        assert_eq!(Window::new(0).bytes(), BYTES_MIN);
+        assert_eq!(Window::new(0).bytes(), MIN_BYTES);
     }
 }

@@ -175,9 +175,10 @@ pub fn set_record(config: &Config, record: Record) -> io::Result<()> {
 
 /// Records that a restored database has passed [`check`].
 pub fn note_start(config: &Config, stored_state: &Stored) -> io::Result<()> {
-    match stored_state.is_restored() {
-        true => set_record(config, Record::Started),
-        false => Ok(()),
+    if stored_state.is_restored() {
+        set_record(config, Record::Started)
+    } else {
+        Ok(())
     }
 }
 

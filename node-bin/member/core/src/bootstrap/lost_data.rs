@@ -110,9 +110,10 @@ pub async fn fence_restored(config: &Arc<Config>, id: MemberId, reason: String) 
 
 /// Like [`fence`], for a member that a recovery or a forced start has removed.
 pub async fn fence_dropped(config: &Arc<Config>, id: MemberId, reason: String) -> LostData {
-    let rejoin = match config.has_members_file() {
-        true => "restart this member",
-        false => "add this member again with `etcdctl member add`",
+    let rejoin = if config.has_members_file() {
+        "restart this member"
+    } else {
+        "add this member again with `etcdctl member add`"
     };
     let step = format!(
         "move the contents of {} to a safe place, and {rejoin}. Runbook: node-bin/docs/runbooks/quorum-loss.md#recover",

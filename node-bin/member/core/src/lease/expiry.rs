@@ -10,7 +10,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use crate::server::RunningMember;
 
 /// Maximum number of concurrent revocations (etcd: `maxPendingRevokes`).
-const REVOKES_MAX: usize = 16;
+const MAX_REVOKES: usize = 16;
 
 /// Revokes expired leases while this member is the leader.
 pub async fn expire_leases(member: Arc<RunningMember>) {
@@ -43,7 +43,7 @@ async fn expire_due(member: &RunningMember) {
         return;
     };
     let expired = stream::iter(member.leases.take_expired());
-    let revocations = expired.for_each_concurrent(REVOKES_MAX, |id| async move {
+    let revocations = expired.for_each_concurrent(MAX_REVOKES, |id| async move {
         if let Err(error) = member.revoke_expired(id, term).await {
             let lease_id = format!("{id:016x}");
             tracing::warn!(lease_id, %error, "failed to revoke lease");

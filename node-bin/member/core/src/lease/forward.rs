@@ -21,7 +21,7 @@ use crate::{
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Maximum response size. A lease may have many keys (etcd: rafthttp, `ReadAll` with 100 MiB).
-const RESPONSE_MAX: usize = 100 << 20;
+const MAX_RESPONSE: usize = 100 << 20;
 
 impl LeaseBackend for RunningMember {
     async fn renew_lease(&self, id: i64) -> Result<i64> {
@@ -79,7 +79,7 @@ impl RunningMember {
     ) -> Result<Response<Bytes>> {
         let response = self
             .peers
-            .send(Request::post(url), body, timeout, RESPONSE_MAX);
+            .send(Request::post(url), body, timeout, MAX_RESPONSE);
         response.await.map_err(ServerError::NoResponse)
     }
 

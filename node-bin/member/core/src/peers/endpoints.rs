@@ -16,7 +16,7 @@ use transport_core::{ClusterId, MemberId};
 
 use super::{
     hash::{HashKv, HashRequest},
-    lease::{self, BODY_MAX, LeaderLeases},
+    lease::{self, LeaderLeases, MAX_BODY},
     versions::Versions,
 };
 use crate::error::{Result, ServerError};
@@ -208,7 +208,7 @@ where
     if expected.is_some() && state.members().len() == 1 {
         return error(StatusCode::BAD_REQUEST, "this member has no peers");
     }
-    let Ok(body) = Limited::new(body, BODY_MAX).collect().await else {
+    let Ok(body) = Limited::new(body, MAX_BODY).collect().await else {
         return error(StatusCode::BAD_REQUEST, "error reading body");
     };
     let request: HashRequest = match serde_json::from_slice(&body.to_bytes()) {
@@ -385,7 +385,7 @@ mod tests {
         let local_cluster_id = [("X-Etcd-Cluster-ID", "19fc93efab8e466f")];
         let (status, body, _) = send("GET", "/members/hashkv", &local_cluster_id, "{}").await;
         assert_eq!((status, body.as_str()), (400, "this member has no peers\n"));
-        let oversized: &'static str = Box::leak(" ".repeat(BODY_MAX + 1).into_boxed_str());
+        let oversized: &'static str = Box::leak(" ".repeat(MAX_BODY + 1).into_boxed_str());
         assert_eq!(send("GET", "/members/hashkv", &[], oversized).await.0, 400);
     }
 

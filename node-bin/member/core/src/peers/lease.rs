@@ -25,7 +25,7 @@ use prost::Message;
 use crate::error::{Result, ServerError};
 
 /// Maximum size of a request body on the peer port, in bytes.
-pub(super) const BODY_MAX: usize = 64 * 1024;
+pub(super) const MAX_BODY: usize = 64 * 1024;
 
 /// Path for renewing a lease.
 pub const RENEW_PATH: &str = "/leases";
@@ -56,7 +56,7 @@ where
     if method != Method::POST {
         return method_not_allowed("POST");
     }
-    let body = match Limited::new(body, BODY_MAX).collect().await {
+    let body = match Limited::new(body, MAX_BODY).collect().await {
         Ok(body) => body.to_bytes(),
         Err(failure) if failure.is::<LengthLimitError>() => {
             return error(StatusCode::PAYLOAD_TOO_LARGE, "request body too large");
@@ -265,7 +265,7 @@ mod tests {
     #[tokio::test]
     async fn malformed_requests_are_rejected() {
         for path in [RENEW_PATH, TIME_TO_LIVE_PATH] {
-            let oversized = Bytes::from(vec![0; BODY_MAX + 1]);
+            let oversized = Bytes::from(vec![0; MAX_BODY + 1]);
             let (status, text) = send(Leader(None), path, oversized).await;
             assert_eq!((status, text), (413, "request body too large\n".into()));
             let (status, text) = send(Leader(None), path, Bytes::from_static(b"\xff")).await;

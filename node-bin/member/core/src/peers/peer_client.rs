@@ -17,7 +17,7 @@ use super::{
 use crate::error::{Result, ServerError};
 
 /// Maximum size of a response body, in bytes. The member list takes a few hundred bytes per member.
-const RESPONSE_MAX: usize = 1 << 20;
+const MAX_RESPONSE: usize = 1 << 20;
 
 /// Sends GET requests to other members. The error says why there is no response.
 pub trait HttpGet {
@@ -78,7 +78,7 @@ impl PeerClient {
     ) -> Result<HashKv, HashError> {
         let request = Request::get(format!("{url}/members/hashkv"));
         let body = format!("{{\"revision\":{revision}}}");
-        let response = self.send(request, body, timeout, RESPONSE_MAX).await;
+        let response = self.send(request, body, timeout, MAX_RESPONSE).await;
         let response = response.map_err(HashError::Other)?;
         HashKv::parse(response.status(), response.body())
     }
@@ -96,7 +96,7 @@ impl PeerClient {
         if let Some(token) = token {
             request = request.header(AUTHORIZATION, token);
         }
-        let response = self.send(request, "", timeout, RESPONSE_MAX).await;
+        let response = self.send(request, "", timeout, MAX_RESPONSE).await;
         let outcome = response
             .map_err(ServerError::NoResponse)
             .and_then(|response| parse_promotion_response(response.status(), response.body()));
@@ -114,7 +114,7 @@ impl PeerClient {
 
 impl HttpGet for PeerClient {
     async fn get(&self, url: &str, timeout: Duration) -> Result<Response<Bytes>, String> {
-        self.send(Request::get(url), "", timeout, RESPONSE_MAX)
+        self.send(Request::get(url), "", timeout, MAX_RESPONSE)
             .await
     }
 

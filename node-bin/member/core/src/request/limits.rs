@@ -7,11 +7,11 @@ use kvstore::Request;
 use crate::error::{Result, ServerError};
 
 /// Maximum number of committed but unapplied entries. If it is exceeded, proposals are rejected.
-pub const APPLY_GAP_MAX: u64 = 5000;
+pub const MAX_APPLY_GAP: u64 = 5000;
 
 /// Maximum number of committed but unapplied entries for [urgent](is_urgent) proposals (etcd 3.7: the feature gate
 /// `PriorityRequest`).
-pub const URGENT_APPLY_GAP_MAX: u64 = 2 * APPLY_GAP_MAX;
+pub const MAX_URGENT_APPLY_GAP: u64 = 2 * MAX_APPLY_GAP;
 
 /// Allowance for gRPC message overhead on top of the request size (etcd: server/config/config.go).
 const GRPC_OVERHEAD_BYTES: u64 = 512 * 1024;
@@ -39,7 +39,7 @@ pub(crate) fn check_urgent_proposal(
     committed: u64,
     applied: u64,
 ) -> Result<()> {
-    let committed = committed.saturating_sub(URGENT_APPLY_GAP_MAX - APPLY_GAP_MAX);
+    let committed = committed.saturating_sub(MAX_URGENT_APPLY_GAP - MAX_APPLY_GAP);
     may_propose(encoded_len, max_request_bytes, committed, applied)
 }
 
@@ -50,7 +50,7 @@ pub fn may_propose(
     committed: u64,
     applied: u64,
 ) -> Result<()> {
-    if committed > applied.saturating_add(APPLY_GAP_MAX) {
+    if committed > applied.saturating_add(MAX_APPLY_GAP) {
         return Err(ServerError::TooManyRequests);
     }
     if encoded_len as u64 > max_request_bytes {

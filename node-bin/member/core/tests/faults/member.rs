@@ -28,7 +28,7 @@ use node_member_core::{
         raft_transport::RaftTransport,
         received_databases::ReceivedDatabases,
     },
-    state_machine::{FOLLOWUPS_MAX, KvStateMachine, StateMachineOptions},
+    state_machine::{KvStateMachine, MAX_FOLLOWUPS, StateMachineOptions},
 };
 use parking_lot::Mutex;
 use raft_node::{
@@ -169,7 +169,7 @@ impl SimulatedMember {
         let config = TransportConfig::new(ID, CLUSTER);
         let transport = Transport::start(config, Arc::new(inbound))
             .map_err(with_context("starting the transport"))?;
-        let (followup_sender, mut followups) = mpsc::channel(FOLLOWUPS_MAX);
+        let (followup_sender, mut followups) = mpsc::channel(MAX_FOLLOWUPS);
         let options = StateMachineOptions {
             local: ID,
             version: Version::new(3, 6, 0),

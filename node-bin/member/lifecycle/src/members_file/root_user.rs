@@ -24,21 +24,21 @@ use crate::{list::read_file, view::has_started};
 
 const ROOT: Bytes = Bytes::from_static(b"root");
 /// The longest password that bcrypt supports.
-const PASSWORD_BYTES_MAX: usize = 72;
-const FILE_BYTES_MAX: u64 = 4096;
+const MAX_PASSWORD_BYTES: usize = 72;
+const MAX_FILE_BYTES: u64 = 4096;
 
 pub(super) async fn read_password(path: &Path) -> Result<Bytes, String> {
     let unusable = |reason: &str| {
         let path = path.display();
         format!("cannot use --initial-root-password-file {path}: {reason}")
     };
-    let bytes = read_file(path, FILE_BYTES_MAX).await;
+    let bytes = read_file(path, MAX_FILE_BYTES).await;
     let bytes = bytes.map_err(|error| unusable(&error.to_string()))?;
     let (text, _, false) = encoding_rs::UTF_8.decode(&bytes) else {
         return Err(unusable("the file is not UTF-8 text"));
     };
     let password = text.trim_end_matches(['\r', '\n']);
-    if !(1..=PASSWORD_BYTES_MAX).contains(&password.len()) || password.contains(['\n', '\0']) {
+    if !(1..=MAX_PASSWORD_BYTES).contains(&password.len()) || password.contains(['\n', '\0']) {
         return Err(unusable("the file must contain one line of 1 to 72 bytes"));
     }
     Ok(password.to_owned().into())

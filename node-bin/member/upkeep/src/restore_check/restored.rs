@@ -25,8 +25,8 @@ use super::{catch_up, responding_url};
 /// A peer reads its whole database for a hash.
 const HASH_TIMEOUT: Duration = Duration::from_secs(600);
 /// The delay between two rounds doubles within this range.
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// How a voter's data compares with this member's.
 enum Comparison<'a> {
@@ -58,7 +58,7 @@ pub fn unconfirmed_revision(
 /// Waits until a majority of the voters has this member's data. Fails, and prevents further starts, if a majority has the
 /// same other data.
 pub(super) async fn confirm(member: &RunningMember, restored_at: i64) -> Result<(), BootError> {
-    let mut delay = RETRY_DELAY_MIN;
+    let mut delay = MIN_RETRY_DELAY;
     loop {
         catch_up(member).await;
         let mut voters = member.reader.members();
@@ -86,7 +86,7 @@ pub(super) async fn confirm(member: &RunningMember, restored_at: i64) -> Result<
             let error = lost_data::fence_restored(&member.config, member.id(), reason.into()).await;
             return Err(DurableLogError::Lost(error.to_string()).into());
         }
-        if delay > RETRY_DELAY_MIN {
+        if delay > MIN_RETRY_DELAY {
             tracing::warn!(
                 same_data = same,
                 needed = majority,
@@ -96,7 +96,7 @@ pub(super) async fn confirm(member: &RunningMember, restored_at: i64) -> Result<
             );
         }
         sleep(delay).await;
-        delay = RETRY_DELAY_MAX.min(2 * delay);
+        delay = MAX_RETRY_DELAY.min(2 * delay);
     }
 }
 

@@ -20,11 +20,11 @@ use tokio::task::spawn_blocking;
 const SAMPLES: u32 = 60;
 /// Maximum number of samples in the file. The file holds more than [`SAMPLES`] samples only after the retention period
 /// has been increased.
-const SAMPLES_MAX: usize = 256;
+const MAX_SAMPLES: usize = 256;
 /// Size of a stored sample: its age in milliseconds and its revision.
 const SAMPLE_BYTES: usize = 16;
 /// Maximum interval between writes of the ages file. After a restart, revisions appear younger by at most this much.
-const SAVE_INTERVAL_MAX: Duration = Duration::from_secs(5);
+const MAX_SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Samples of the revision over time, oldest first.
 #[derive(Debug, Default)]
@@ -102,7 +102,7 @@ impl AgesFile {
         let path = self.path.clone();
         let read = spawn_blocking(move || {
             let mut bytes = Vec::new();
-            let limit = (SAMPLES_MAX + 1) * SAMPLE_BYTES;
+            let limit = (MAX_SAMPLES + 1) * SAMPLE_BYTES;
             File::open(path)?
                 .take(limit as u64)
                 .read_to_end(&mut bytes)?;
@@ -126,7 +126,7 @@ impl AgesFile {
         if !is_due {
             return;
         }
-        let interval = (retention / SAMPLES).min(SAVE_INTERVAL_MAX.saturating_mul(self.speed));
+        let interval = (retention / SAMPLES).min(MAX_SAVE_INTERVAL.saturating_mul(self.speed));
         self.next_write_at = ages.map(|_| now + interval);
         let path = self.path.clone();
         let bytes = ages.map(|ages| self.encode(now, ages));
@@ -147,7 +147,7 @@ impl AgesFile {
 
     fn encode(&self, now: Duration, ages: &Ages) -> Vec<u8> {
         let mut bytes = Vec::new();
-        for (age, revision) in ages.ages_at(now).take(SAMPLES_MAX) {
+        for (age, revision) in ages.ages_at(now).take(MAX_SAMPLES) {
             bytes.extend(((age / self.speed).as_millis() as u64).to_be_bytes());
             bytes.extend(revision.to_be_bytes());
         }

@@ -27,7 +27,7 @@ const ROUTINE_DEFRAG_GAIN_BYTES: u64 = 100 << 20;
 const PEAK_WINDOW: Duration = Duration::from_secs(30 * 60);
 /// Maximum delay before a routine defragmentation. Each member has its own delay, so that members do not all defragment
 /// at the same time.
-pub(super) const ROUTINE_DEFRAG_DELAY_MAX: Duration = Duration::from_secs(10 * 60);
+pub(super) const MAX_ROUTINE_DEFRAG_DELAY: Duration = Duration::from_secs(10 * 60);
 /// Minimum interval between defragmentations while there is no alarm.
 const DEFRAG_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// How long the file size must stay below [`CLEAR_PERCENT`] before the alarm is cleared. The wait is longer if the alarm recurs
@@ -84,7 +84,7 @@ pub(super) struct Limits {
     pub retention: Duration,
     /// The number of most recent revisions to retain.
     pub retained_revisions: i64,
-    /// This member's delay before a routine defragmentation, up to [`ROUTINE_DEFRAG_DELAY_MAX`].
+    /// This member's delay before a routine defragmentation, up to [`MAX_ROUTINE_DEFRAG_DELAY`].
     pub routine_defrag_delay: Duration,
 }
 

@@ -16,7 +16,7 @@ use node_cli::{
 use node_client::{Client, Error};
 use transport_http::net::PeerUrl;
 
-use super::{MEMBER_LIST_REQUEST, Observer, REASON_CHARS_MAX, RESPONSE_TIMEOUT, reason};
+use super::{MAX_REASON_CHARS, MEMBER_LIST_REQUEST, Observer, RESPONSE_TIMEOUT, reason};
 
 pub(super) struct Target {
     pub member: pb::Member,
@@ -199,27 +199,24 @@ impl<'a> Observer<'a> {
     ) -> Result<Observer<'a>, ToolError> {
         let mut reasons: Vec<_> = errors
             .iter()
-            .map(|error| printable(error.cause().to_string(), REASON_CHARS_MAX))
+            .map(|error| printable(error.cause().to_string(), MAX_REASON_CHARS))
             .collect();
         reasons.dedup();
         let reasons = reasons.join("; ");
-        let hint = match reasons.contains("expired") {
-            true => {
-                ". Renew that certificate: the member's `--cert-file`, or this command's `--cert` if the message \
+        let hint = if reasons.contains("expired") {
+            ". Renew that certificate: the member's `--cert-file`, or this command's `--cert` if the message \
                  above contains `remote error`. With kubeadm, `kubeadm certs check-expiration` lists them"
-            }
-            false if reasons.contains("unknown authority") => {
-                ". Pass the cluster's CA certificate in `--cacert`"
-            }
-            false if reasons.contains("tls:") => "",
-            false if reasons.contains("connection refused") => {
-                ". Check that the member is running, and that `--endpoints` is its client URL"
-            }
-            false if reasons.contains("no response") || reasons.contains("deadline") => {
-                ". After starting, an etcd member serves no clients until it reaches a quorum. Check its log: a peer \
+        } else if reasons.contains("unknown authority") {
+            ". Pass the cluster's CA certificate in `--cacert`"
+        } else if reasons.contains("tls:") {
+            ""
+        } else if reasons.contains("connection refused") {
+            ". Check that the member is running, and that `--endpoints` is its client URL"
+        } else if reasons.contains("no response") || reasons.contains("deadline") {
+            ". After starting, an etcd member serves no clients until it reaches a quorum. Check its log: a peer \
                  certificate may have expired"
-            }
-            false => "",
+        } else {
+            ""
         };
         let failure = ToolError::Other(format!(
             "cannot query any member, so the cluster's health is unknown: {reasons}{hint}"

@@ -13,11 +13,11 @@ use transport_http::{
     tls::TlsConnector,
 };
 
-use super::{Observer, REASON_CHARS_MAX, unix_time};
+use super::{MAX_REASON_CHARS, Observer, unix_time};
 
 /// Maximum size of a metrics response, which is typically a few hundred kB. A response above the limit is treated as
 /// unreadable.
-const METRICS_BYTES_MAX: usize = 16 << 20;
+const MAX_METRICS_BYTES: usize = 16 << 20;
 
 /// The metrics of a member at one moment.
 #[derive(Default)]
@@ -60,11 +60,11 @@ impl Observer<'_> {
         let sent_at = unix_time();
         let path = format!("{base}/metrics");
         let response = client
-            .get(&path, HeaderMap::new(), SHORT_TIMEOUT, METRICS_BYTES_MAX)
+            .get(&path, HeaderMap::new(), SHORT_TIMEOUT, MAX_METRICS_BYTES)
             .await;
         let received_at = unix_time();
         let (status, headers, body) =
-            response.map_err(|error| printable(error.to_string(), REASON_CHARS_MAX))?;
+            response.map_err(|error| printable(error.to_string(), MAX_REASON_CHARS))?;
         if status != StatusCode::OK {
             return Err(format!("{url} returned {status}"));
         }

@@ -1,6 +1,6 @@
 //! Lets other commands find all members as `doctor` does, with the same care about where credentials are sent.
 
-use node_checks::text::{NAME_CHARS_MAX, printable};
+use node_checks::text::{MAX_NAME_CHARS, printable};
 use node_cli::{ToolError, client::Connection};
 use node_client::Client;
 
@@ -39,7 +39,7 @@ impl Roster {
                 id: target.member.id,
                 name: match &*target.member.name {
                     "" => format!("{:x}", target.member.id),
-                    name => printable(name, NAME_CHARS_MAX),
+                    name => printable(name, MAX_NAME_CHARS),
                 },
                 clients: routes
                     .map(|route| (route.client, route.is_trusted))

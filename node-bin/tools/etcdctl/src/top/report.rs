@@ -22,9 +22,9 @@ const USER_COLUMN: usize = 6;
 /// A user name takes at most this fraction of the terminal's width.
 const USER_WIDTH_DIVISOR: usize = 6;
 /// A smaller error, as a share of the total load, is not mentioned in the text.
-const ERROR_SHARE_MIN: f64 = 0.001;
+const MIN_ERROR_SHARE: f64 = 0.001;
 /// Maximum number of heavy clients and prefixes that the live view names below the table.
-const SCREEN_NAMES_MAX: usize = 3;
+const MAX_SCREEN_NAMES: usize = 3;
 
 /// The members' responses.
 #[derive(Default)]
@@ -52,7 +52,7 @@ impl Report {
     pub(super) fn screen(&self, limit: usize, width: usize, height: usize) -> String {
         let mut ranking = Ranking::new(&self.loads, self.window_ms, limit.min(height));
         loop {
-            let text = self.render(&ranking, width, SCREEN_NAMES_MAX);
+            let text = self.render(&ranking, width, MAX_SCREEN_NAMES);
             if text.lines().count() < height || ranking.rows.len() <= 1 {
                 return text;
             }
@@ -155,7 +155,7 @@ impl Report {
                 .map(|omission| format!("Not included: {omission}.")),
         );
         let error = share(ranking.error, ranking.total.weight);
-        if error >= ERROR_SHARE_MIN {
+        if error >= MIN_ERROR_SHARE {
             let percent = (error * 1000.0).ceil() / 10.0;
             notes.push(format!(
                 "These figures are estimates: a row may be too low by {percent}% of the total load, and a combined \

@@ -81,9 +81,10 @@ pub(super) fn format_entry(
             });
             return format!("{line}\n");
         }
-        let history = match options.shows_history {
-            true => format!("  history {history}"),
-            false => String::new(),
+        let history = if options.shows_history {
+            format!("  history {history}")
+        } else {
+            String::new()
         };
         let user = user.as_deref().map_or("-".into(), quoted);
         let deleted = match deleted {

@@ -15,7 +15,7 @@ use super::{
 use crate::changes;
 
 /// Maximum number of defects listed for a state other than the chosen one.
-const DEFECTS_MAX: usize = 10;
+const MAX_DEFECTS: usize = 10;
 
 pub(crate) fn section(title: &str, lines: &[String]) -> String {
     if lines.is_empty() {
@@ -65,11 +65,11 @@ pub(crate) fn corruption_lines(evidence: &Evidence) -> Vec<String> {
             lines.extend(
                 defects
                     .iter()
-                    .take(DEFECTS_MAX)
+                    .take(MAX_DEFECTS)
                     .map(|defect| format!("{name}: {defect}")),
             );
-            if defects.len() > DEFECTS_MAX {
-                lines.push(format!("{name}: and {} more", defects.len() - DEFECTS_MAX));
+            if defects.len() > MAX_DEFECTS {
+                lines.push(format!("{name}: and {} more", defects.len() - MAX_DEFECTS));
             }
         }
         if let Some(reason) = base

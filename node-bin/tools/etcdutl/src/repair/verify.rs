@@ -45,9 +45,10 @@ pub(super) fn check(
     let (index, term) = inspection.stored.applied();
     // A database may be ahead of the last hard state.
     let is_applied = |entry: &Entry| (entry.index, entry.term) == (index, term);
-    let uncommitted = match log.uncommitted.iter().any(is_applied) {
-        true => Some(&log.uncommitted),
-        false => None,
+    let uncommitted = if log.uncommitted.iter().any(is_applied) {
+        Some(&log.uncommitted)
+    } else {
+        None
     };
     let uncommitted = uncommitted.into_iter().flatten();
     let uncommitted = uncommitted.filter(|entry| !log.committed.contains_key(&entry.index));

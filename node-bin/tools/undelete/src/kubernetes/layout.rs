@@ -14,7 +14,7 @@ use go_fmt::quoted;
 use node_cli::failure::{Failure, Outcome};
 
 /// Maximum length of a namespace's name, which is a DNS label.
-const NAME_BYTES_MAX: usize = 63;
+const MAX_NAME_BYTES: usize = 63;
 
 /// The prefix of all keys that an API server writes. It starts and ends with a slash.
 #[derive(Clone)]
@@ -54,7 +54,7 @@ pub(crate) struct Namespace {
 impl Namespace {
     pub(crate) fn new(registry: &Registry, name: &str) -> Outcome<Namespace> {
         let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
-        if name.len() > NAME_BYTES_MAX || !name.bytes().all(is_allowed) || name.starts_with('-') {
+        if name.len() > MAX_NAME_BYTES || !name.bytes().all(is_allowed) || name.starts_with('-') {
             return Err(Failure::arguments(format!(
                 "--kubernetes-namespace needs the name of a namespace, as `kubectl get namespaces` prints it, \
                  not {}",

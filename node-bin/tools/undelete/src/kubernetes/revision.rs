@@ -21,9 +21,9 @@ use super::{layout::Namespace, object::is_marked_for_deletion};
 use crate::{Context, errors::backup_command, history, source::Source};
 
 /// Maximum number of versions of the Namespace object to track. The oldest are dropped first.
-const VERSIONS_MAX: usize = 1 << 16;
+const MAX_VERSIONS: usize = 1 << 16;
 /// Maximum number of alternative revisions to suggest.
-const SUGGESTED_MAX: usize = 10;
+const MAX_SUGGESTED: usize = 10;
 
 /// Returns the revision from which to restore the namespace. `file` is the value of `--from`.
 pub(crate) async fn find(
@@ -52,7 +52,7 @@ pub(crate) async fn find(
     };
     let dry_runs = |revisions: Vec<i64>| -> String {
         let command = undelete_command(cx, file);
-        let last = &revisions[revisions.len().saturating_sub(SUGGESTED_MAX)..];
+        let last = &revisions[revisions.len().saturating_sub(MAX_SUGGESTED)..];
         let lines = last
             .iter()
             .map(|revision| format!("\n  {command} --rev {revision}"));
@@ -354,7 +354,7 @@ impl Versions {
 
     fn add(&mut self, revision: i64, record: Option<&KeyValue>) {
         self.states.insert(revision, State::from_record(record));
-        if self.states.len() > VERSIONS_MAX {
+        if self.states.len() > MAX_VERSIONS {
             self.states.pop_first();
         }
     }

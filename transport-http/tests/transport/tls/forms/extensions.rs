@@ -91,9 +91,10 @@ fn add_chain(
 ) {
     let mut chain: Vec<CertAndKey> = Vec::new();
     for (depth, cert_extensions) in extensions.iter().enumerate() {
-        let params = match depth + 1 == extensions.len() {
-            true => member_params(),
-            false => ca_params(&format!("intermediate {depth}")),
+        let params = if depth + 1 == extensions.len() {
+            member_params()
+        } else {
+            ca_params(&format!("intermediate {depth}"))
         };
         let issuer = chain.last().unwrap_or(root);
         chain.push(issuer.issue(with_extensions(params, cert_extensions), DEFAULT_OPTIONS));

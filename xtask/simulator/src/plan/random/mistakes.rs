@@ -74,14 +74,15 @@ impl Plan {
 
 impl PlanBuilder {
     fn add_mistakes(&mut self, first_ms: u64) {
-        let kinds = match self.rng.random_ratio(1, 3) {
-            true => [
+        let kinds = if self.rng.random_ratio(1, 3) {
+            [
                 &DETECTABLE_MISTAKES[..],
                 &UNDETECTABLE_MISTAKES,
                 &UNDETECTABLE_MISTAKES,
             ]
-            .concat(),
-            false => DETECTABLE_MISTAKES.into(),
+            .concat()
+        } else {
+            DETECTABLE_MISTAKES.into()
         };
         let mut at_ms = first_ms;
         for _ in 0..self.choose(&[1, 2, 3, 4, 6]) {

@@ -216,9 +216,10 @@ impl PlanBuilder {
         let is_quiet = self.rng.random_bool(0.5);
         let members = self.choose(&[3, 3, 3, 5]);
         self.add_availability_clients(!is_quiet);
-        let (clients, times, leases) = match is_quiet {
-            true => (1, self.choose(&[2, 4, 8]), self.choose(&[0, 0, 1])),
-            false => (2, REQUESTS / 4, 10),
+        let (clients, times, leases) = if is_quiet {
+            (1, self.choose(&[2, 4, 8]), self.choose(&[0, 0, 1]))
+        } else {
+            (2, REQUESTS / 4, 10)
         };
         for _ in 0..clients {
             self.add_client(Task::Keys { bytes: 3000 }, times);

@@ -19,16 +19,16 @@ use super::observers::Observations;
 use crate::bench::measurement::{Kind::Plain, Measurement, PEAK_MEMORY};
 
 /// The maximum memory usage of a member.
-const MEMORY_MB_MAX: f64 = 1000.0;
+const MAX_MEMORY_MB: f64 = 1000.0;
 /// The maximum p99 latency of the quiet client's requests.
-const QUIET_MS_MAX: f64 = 500.0;
+const MAX_QUIET_MS: f64 = 500.0;
 /// The maximum response time of a peer port, by default and with `--short`.
-const PEER_PORT_MS_MAX: f64 = 200.0;
-const SHORT_PEER_PORT_MS_MAX: f64 = 1000.0;
+const MAX_PEER_PORT_MS: f64 = 200.0;
+const MAX_SHORT_PEER_PORT_MS: f64 = 1000.0;
 /// The maximum response time of `/livez`.
-const LIVEZ_MS_MAX: f64 = 1000.0;
+const MAX_LIVEZ_MS: f64 = 1000.0;
 /// The minimum throughput of the busy clients, relative to their throughput with another build of node-bin.
-const BUSY_THROUGHPUT_RATIO_MIN: f64 = 0.8;
+const MIN_BUSY_THROUGHPUT_RATIO: f64 = 0.8;
 /// Upper bounds on received bytes that are not data: for the handshakes of all connections, and for one error.
 const HANDSHAKES_BYTES: f64 = 100e3;
 const ERROR_BYTES: f64 = 1e3;
@@ -73,16 +73,16 @@ impl OverloadResult {
         // Each entry has a label, the requests, the quantile to check, and its maximum latency.
         let latency_limits = match strictness {
             Strictness::Survival => vec![],
-            Strictness::Short => vec![("a peer port", peer_port, 1.0, SHORT_PEER_PORT_MS_MAX)],
+            Strictness::Short => vec![("a peer port", peer_port, 1.0, MAX_SHORT_PEER_PORT_MS)],
             Strictness::Full => vec![
                 (
                     "99 % of the quiet client's calls",
                     quiet,
                     0.99,
-                    QUIET_MS_MAX,
+                    MAX_QUIET_MS,
                 ),
-                ("a peer port", peer_port, 1.0, PEER_PORT_MS_MAX),
-                ("/livez", livez, 1.0, LIVEZ_MS_MAX),
+                ("a peer port", peer_port, 1.0, MAX_PEER_PORT_MS),
+                ("/livez", livez, 1.0, MAX_LIVEZ_MS),
             ],
         };
         let mut violations = Vec::new();
@@ -99,8 +99,8 @@ impl OverloadResult {
         if self.elections > 0 {
             violations.push(format!("{} elections", self.elections));
         }
-        if strictness == Strictness::Full && self.peak_mb > MEMORY_MB_MAX {
-            violations.push(format!("{:.0} MB, more than {MEMORY_MB_MAX}", self.peak_mb));
+        if strictness == Strictness::Full && self.peak_mb > MAX_MEMORY_MB {
+            violations.push(format!("{:.0} MB, more than {MAX_MEMORY_MB}", self.peak_mb));
         }
         for (label, stats, quantile, ms_max) in latency_limits {
             let ms = stats.quantile_ms(quantile);
@@ -121,7 +121,7 @@ impl OverloadResult {
     pub fn throughput_regression(&self, baseline: &OverloadResult) -> Option<String> {
         let ratio = self.busy_mb_per_second() / baseline.busy_mb_per_second();
         let is_comparable = self.member_loss.is_none() && baseline.member_loss.is_none();
-        (is_comparable && ratio < BUSY_THROUGHPUT_RATIO_MIN)
+        (is_comparable && ratio < MIN_BUSY_THROUGHPUT_RATIO)
             .then(|| format!("the busy clients got {ratio:.2} of what the other server gave them"))
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 /// The maximum number of clients at the gateway, where each needs its own connection.
-const GATEWAY_CLIENTS_MAX: usize = 2000;
+const MAX_GATEWAY_CLIENTS: usize = 2000;
 
 /// The source address of the busy clients. All other clients use 127.0.0.1.
 pub const BUSY_ADDRESS: &str = "127.0.0.2";
@@ -152,7 +152,7 @@ impl OverloadCase {
         let mut connections = workload.connections;
         let mut clients_per_connection = workload.clients_per_connection;
         if self.target == Target::Gateway {
-            connections = (connections * clients_per_connection).min(GATEWAY_CLIENTS_MAX);
+            connections = (connections * clients_per_connection).min(MAX_GATEWAY_CLIENTS);
             clients_per_connection = 1;
         }
         match clients_per_connection {

@@ -30,7 +30,7 @@ const SETTINGS: u8 = 4;
 const GOAWAY: u8 = 7;
 const END_STREAM: u8 = 1;
 /// The default limit on a frame's payload.
-const FRAME_BYTES_MAX: usize = 16 << 10;
+const MAX_FRAME_BYTES: usize = 16 << 10;
 /// A flow-control window that no response fills.
 const WIDE_WINDOW: u32 = 1 << 30;
 /// A window that holds the first message of a large stream, but not all of them.
@@ -60,7 +60,7 @@ impl Rpc {
         recorder: Recorder,
     ) -> Result<Rpc> {
         let mut tasks = JoinSet::new();
-        let (h2_io, tap_io) = duplex(FRAME_BYTES_MAX);
+        let (h2_io, tap_io) = duplex(MAX_FRAME_BYTES);
         let (mut from_h2, to_h2) = split(tap_io);
         let (from_server, mut to_server) = split(socket);
         let shutdown = CancellationToken::new();
@@ -261,7 +261,7 @@ impl MessageParser {
             let ends_mid_frame = !self.partial_message.is_empty();
             lines.push(if self.started_mid_frame || ends_mid_frame {
                 "DATA: a message that shares a frame"
-            } else if is_continued && length <= FRAME_BYTES_MAX {
+            } else if is_continued && length <= MAX_FRAME_BYTES {
                 "DATA: a small message in several frames"
             } else {
                 "DATA: a message"

@@ -161,11 +161,12 @@ pub fn compare(node_bin: &Path, etcd: &Path, filter: &str) -> Result<()> {
             );
             if let (Some(node_bin_clients), Some(etcd_clients)) = (&node_bin_clients, &etcd_clients)
             {
-                let is_correct = match case.is_copy {
-                    true => node_bin_clients == etcd_clients && node_bin_clients.len() == 2,
-                    false => node_bin_clients
+                let is_correct = if case.is_copy {
+                    node_bin_clients == etcd_clients && node_bin_clients.len() == 2
+                } else {
+                    node_bin_clients
                         .iter()
-                        .all(|identity| etcd_clients.contains(identity)),
+                        .all(|identity| etcd_clients.contains(identity))
                 };
                 ensure!(
                     is_correct,

@@ -58,7 +58,7 @@ fn check_cpu_profile(url: &str, dir: &Path) -> Result<()> {
     thread::scope(|scope| {
         let download = scope.spawn(|| {
             let url = format!("{url}/debug/pprof/profile?seconds=3");
-            let mut body = http_client::open("GET", &url, &[], "", http_client::TIMEOUT)?;
+            let mut body = http_client::open("GET", &url, &[], "", http_client::TIMEOUT)?.body;
             let saved = File::create(&file).and_then(|mut file| io::copy(&mut body, &mut file));
             saved.context("cannot save the profile")
         });

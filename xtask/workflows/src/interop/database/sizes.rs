@@ -21,8 +21,8 @@ use crate::{
 
 const MIXES: u64 = 40;
 /// Maximum total size of the values in a file, and maximum number of rows.
-const BYTES_MAX: usize = 30 << 20;
-const ROWS_MAX: usize = 100_000;
+const MAX_BYTES: usize = 30 << 20;
+const MAX_ROWS: usize = 100_000;
 
 /// Keys, each with the length of its new value. `None` deletes the key.
 type Batch = Vec<(usize, Option<usize>)>;
@@ -51,7 +51,7 @@ pub(in crate::interop) fn compare(_: &Path, _: &GoEtcd) -> Result<()> {
 fn size_ratios(bbolt_tool: &Path, mix: &SizeMix, rng: &mut StdRng) -> Result<[f64; 3]> {
     let mut puts = Batch::new();
     let mut bytes = 0;
-    while bytes < BYTES_MAX && puts.len() < ROWS_MAX {
+    while bytes < MAX_BYTES && puts.len() < MAX_ROWS {
         let length = mix.sample_length(rng);
         puts.push((puts.len(), Some(length)));
         bytes += length;

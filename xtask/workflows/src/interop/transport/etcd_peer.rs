@@ -109,13 +109,14 @@ impl EtcdPeer {
             self.wait_for_event("request", |event| event["path"] == PIPELINE)
                 .with_context(|| format!("{index} of {count} POSTs"))?;
         }
-        match self
+        if self
             .skipped_events
             .iter()
             .any(|event| event["path"] == PIPELINE)
         {
-            true => bail!("more than {count} POSTs arrived"),
-            false => Ok(()),
+            bail!("more than {count} POSTs arrived")
+        } else {
+            Ok(())
         }
     }
 

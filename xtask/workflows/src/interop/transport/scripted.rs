@@ -115,9 +115,10 @@ async fn respond_until_put_commits(
         tokio::select! {
             result = &mut put => {
                 result?;
-                return match value_replicated {
-                    true => Ok(received_types),
-                    false => bail!("a put was acknowledged without an append"),
+                return if value_replicated {
+                    Ok(received_types)
+                } else {
+                    bail!("a put was acknowledged without an append")
                 };
             }
             message = local.recv_message() => {
