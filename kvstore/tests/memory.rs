@@ -2,45 +2,18 @@
 //!
 //! This binary has only one test, because the allocator counts the allocations of the whole process.
 
-#![allow(unsafe_code)]
-
-use std::{
-    alloc::{GlobalAlloc, Layout, System},
-    sync::atomic::{AtomicUsize, Ordering::Relaxed},
-    time::Duration,
-};
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use kvstore::{
     Store, StoreConfig,
     pb::etcdserverpb::{InternalRaftRequest, LeaseRevokeRequest},
 };
 use prost::Message;
+use testkit::allocator::{CountingAllocator, LIVE_BYTES, PEAK_BYTES};
 use testkit::{internal, request, wait::eventually_within};
 
 const KEYS: usize = 150_000;
 const LEASE: i64 = 7;
-
-struct CountingAllocator;
-
-static LIVE_BYTES: AtomicUsize = AtomicUsize::new(0);
-static PEAK_BYTES: AtomicUsize = AtomicUsize::new(0);
-
-// SAFETY: every call is passed unchanged to the system's allocator, and the counters do not touch the memory.
-unsafe impl GlobalAlloc for CountingAllocator {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        let live = LIVE_BYTES.fetch_add(layout.size(), Relaxed) + layout.size();
-        PEAK_BYTES.fetch_max(live, Relaxed);
-        // SAFETY: the caller fulfils the contract of `alloc`.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        LIVE_BYTES.fetch_sub(layout.size(), Relaxed);
-        // SAFETY: the caller fulfils the contract of `dealloc`.
-        unsafe { System.dealloc(pointer, layout) }
-    }
-    // The default `realloc` allocates a new block and copies, so both blocks count together.
-}
 
 #[global_allocator]
 static ALLOCATOR: CountingAllocator = CountingAllocator;

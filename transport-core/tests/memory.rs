@@ -3,14 +3,9 @@
 //!
 //! This binary has only one test, because the allocator counts for the whole process.
 
-#![allow(unsafe_code)]
-
 mod support;
 
-use std::{
-    alloc::{GlobalAlloc, Layout, System},
-    sync::atomic::{AtomicUsize, Ordering::Relaxed},
-};
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::{Bytes, BytesMut};
 use proptest::{
@@ -19,6 +14,7 @@ use proptest::{
     strategy::ValueTree,
     test_runner::{Config, TestRunner},
 };
+use testkit::allocator::{ALLOCATION_COUNT, CountingAllocator, LIVE_BYTES, PEAK_BYTES};
 use transport_core::{
     MemberId,
     frame::{MessageDecoder, MessageEncoder, MsgAppDecoder, MsgAppEncoder, snapshot},
@@ -30,30 +26,6 @@ use support::chunks;
 /// The memory limit: a multiple of the input size, plus a fixed overhead for any input.
 const MAX_BYTES_PER_INPUT_BYTE: usize = 16;
 const MAX_OVERHEAD_BYTES: usize = 64 << 10;
-
-struct CountingAllocator;
-
-static LIVE_BYTES: AtomicUsize = AtomicUsize::new(0);
-static PEAK_BYTES: AtomicUsize = AtomicUsize::new(0);
-static ALLOCATION_COUNT: AtomicUsize = AtomicUsize::new(0);
-
-// SAFETY: every call is passed unchanged to the system's allocator, and the counters do not touch the memory.
-unsafe impl GlobalAlloc for CountingAllocator {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        ALLOCATION_COUNT.fetch_add(1, Relaxed);
-        let live = LIVE_BYTES.fetch_add(layout.size(), Relaxed) + layout.size();
-        PEAK_BYTES.fetch_max(live, Relaxed);
-        // SAFETY: the caller fulfils the contract of `alloc`.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        LIVE_BYTES.fetch_sub(layout.size(), Relaxed);
-        // SAFETY: the caller fulfils the contract of `dealloc`.
-        unsafe { System.dealloc(pointer, layout) }
-    }
-    // The default `realloc` allocates a new block and copies, so both blocks count together.
-}
 
 #[global_allocator]
 static ALLOCATOR: CountingAllocator = CountingAllocator;

@@ -3,10 +3,7 @@
 //! This binary has only one test, because the allocator counts for the whole process. The memory of the metrics
 //! recorder is not counted. The test moves the clock itself: on a busy machine, timers would add their allocations.
 
-#![allow(unsafe_code)]
-
 use std::{
-    alloc::{GlobalAlloc, Layout, System},
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
@@ -16,6 +13,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use testkit::allocator::{ALLOCATION_COUNT, CountingAllocator, LIVE_BYTES};
 use testkit::raftpb;
 use tokio::{
     sync::Notify,
@@ -26,28 +24,6 @@ use transport_core::{
     raftpb::{Message, MessageType},
 };
 use transport_http::{ProcessError, Raft, SnapshotStatus, Transport, TransportConfig};
-
-struct CountingAllocator;
-
-static LIVE_BYTES: AtomicUsize = AtomicUsize::new(0);
-static ALLOCATION_COUNT: AtomicUsize = AtomicUsize::new(0);
-
-// SAFETY: every call is passed unchanged to the system's allocator, and the counters do not touch the memory.
-unsafe impl GlobalAlloc for CountingAllocator {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        ALLOCATION_COUNT.fetch_add(1, Relaxed);
-        LIVE_BYTES.fetch_add(layout.size(), Relaxed);
-        // SAFETY: the caller fulfils the contract of `alloc`.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        LIVE_BYTES.fetch_sub(layout.size(), Relaxed);
-        // SAFETY: the caller fulfils the contract of `dealloc`.
-        unsafe { System.dealloc(pointer, layout) }
-    }
-    // The default `realloc` allocates a new block and copies, so it counts as an allocation.
-}
 
 #[global_allocator]
 static ALLOCATOR: CountingAllocator = CountingAllocator;

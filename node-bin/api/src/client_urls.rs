@@ -311,8 +311,7 @@ fn profiler_routes(config: &node_config::Config) -> Router {
     tracing::info!(path = profiles::PATH, "pprof is enabled");
     let fallback_dir = config.member_dir().join("profiler");
     let add_slash = async |uri: Uri| redirect::<Body>(profiles::PATH, &uri);
-    profiles::router_with_folder(&fallback_dir)
-        .route(profiles::PATH.trim_end_matches('/'), any(add_slash))
+    profiles::router(&fallback_dir).route(profiles::PATH.trim_end_matches('/'), any(add_slash))
 }
 
 /// Tells the console that the request arrived over TLS, and passes on the client certificate's common name.

@@ -6,7 +6,6 @@ use kvstore::{FatalError, offline::OfflineError};
 
 /// An error from writing or reading a backup.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "the messages say it")]
 pub enum BackupError {
     #[error(

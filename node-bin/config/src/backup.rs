@@ -4,7 +4,6 @@ use super::{LoadError, invalid, settings::Settings};
 
 /// The destination and encryption keys of the continuous backup.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct BackupConfig {
     /// The value of `--backup-url`.
     pub url: String,

@@ -11,7 +11,6 @@ const MAX_METRICS_PREFIXES: usize = 64;
 
 /// How a member manages its storage space.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct SpaceConfig {
     /// `--auto-defrag`.
     pub auto_defrag: bool,

@@ -39,19 +39,10 @@ const EMPTY_PROFILES: [&str; 6] = [
     "threadcreate",
 ];
 
-/// Returns the profiling routes. CPU profiling requires the system's temporary directory.
-pub fn router() -> Router {
-    routes(None)
-}
-
-/// Like [`router`], but also works on systems without a temporary directory, such as some containers. On such a system,
-/// the first CPU profile creates an empty directory at `fallback_dir`, replacing any existing one, and uses it for temporary
-/// files.
-pub fn router_with_folder(fallback_dir: &Path) -> Router {
-    routes(Some(fallback_dir.into()))
-}
-
-fn routes(fallback_dir: Option<Arc<Path>>) -> Router {
+/// Returns the profiling routes. On a system without a temporary directory, such as some containers, the first CPU profile
+/// creates an empty directory at `fallback_dir`, replacing any existing one, and uses it for temporary files.
+pub fn router(fallback_dir: &Path) -> Router {
+    let fallback_dir = Some(Arc::from(fallback_dir));
     let routes = Router::new()
         .route(PATH, get(index))
         .route(&path("profile"), get(cpu).with_state(fallback_dir))

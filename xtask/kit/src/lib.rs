@@ -3,6 +3,7 @@
 //! Invariant: it does not depend on the store, the raft node or the network transport, only on their message types.
 //! This lets their tests use it, and keeps its model independent.
 
+pub mod allocator;
 pub mod authority;
 pub mod background;
 pub mod keyspace;

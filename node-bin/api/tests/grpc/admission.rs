@@ -44,8 +44,10 @@ impl Network {
     /// Starts a server with a budget of `budget_bytes` and 1.2 MB of data to list.
     fn start(budget_bytes: usize) -> Network {
         let (connections, accepted_rx) = mpsc::channel(1);
-        let mut budget = InFlightOptions::default();
-        budget.bytes = budget_bytes;
+        let budget = InFlightOptions {
+            bytes: budget_bytes,
+            ..InFlightOptions::default()
+        };
         let server = Server::with_listener(
             PeerListener::Given(accepted_rx),
             |recorder| TestMember::with_offload(Offload::on_current_runtime(), recorder, "simple"),

@@ -46,10 +46,11 @@ impl Server {
         wait_timeout: Duration,
         stall_timeout: Duration,
     ) -> Server {
-        let mut budget = InFlightOptions::default();
-        budget.bytes = 8 << 20;
-        budget.wait_timeout = wait_timeout;
-        budget.stall = stall_timeout;
+        let budget = InFlightOptions {
+            bytes: 8 << 20,
+            wait_timeout,
+            stall: stall_timeout,
+        };
         Server::with_budget("simple", service_options(), server_options(), budget).await
     }
 
@@ -455,8 +456,10 @@ async fn idle_streams_do_not_reserve_flow_control_window() {
 async fn a_client_with_100_000_waiting_renewals_keeps_its_connection() {
     const LEASES: usize = 100_000;
     // With the largest window, all renewals arrive while the responses to the first ones are unread.
-    let mut budget = InFlightOptions::default();
-    budget.bytes = usize::MAX;
+    let budget = InFlightOptions {
+        bytes: usize::MAX,
+        ..InFlightOptions::default()
+    };
     let server = Server::with_budget("simple", service_options(), server_options(), budget).await;
     let mut raw_client = RawClient::connect(&server).await;
     let renewal = frames::encode(&LeaseKeepAliveRequest { id: 5 });

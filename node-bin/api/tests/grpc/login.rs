@@ -280,3 +280,30 @@ async fn plaintext_passwords_are_in_the_raft_log_only_at_cluster_version_3_4() {
         server.stop().await;
     }
 }
+
+/// A restore lowers the auth revision, so a token from before it seems to come from a member that is ahead.
+#[tokio::test]
+async fn a_signed_token_from_a_later_auth_revision_needs_the_current_password() {
+    let [ahead, restored] = [
+        server_with_signed_tokens().await,
+        server_with_signed_tokens().await,
+    ];
+    let root = ahead.log_in("root", "root").await.unwrap();
+    let request = AuthUserChangePasswordRequest {
+        name: "root".into(),
+        password: "new".into(),
+        ..Default::default()
+    };
+    ahead
+        .call_as(&root, "etcdserverpb.Auth/UserChangePassword", request)
+        .await
+        .unwrap();
+    let stale = ahead.log_in("root", "new").await.unwrap();
+    let current = restored.log_in("root", "root").await.unwrap();
+    let list_users =
+        |client| restored.call_as(client, "etcdserverpb.Auth/UserList", AuthUserListRequest {});
+    assert_eq!(list_users(&stale).await, rejected(InvalidAuthToken));
+    assert!(list_users(&current).await.is_ok());
+    ahead.stop().await;
+    restored.stop().await;
+}

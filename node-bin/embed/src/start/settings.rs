@@ -154,8 +154,11 @@ pub(super) fn services(
         version: config.server_version,
     };
     let tracer = config.tracing.as_ref().zip(exporter);
-    let mut in_flight = InFlightOptions::default();
-    in_flight.bytes = usize::try_from(memory::in_flight_bytes(config)).unwrap_or(usize::MAX);
+    let in_flight = InFlightOptions {
+        bytes: usize::try_from(memory::in_flight_bytes(config)).unwrap_or(usize::MAX),
+        wait_timeout: config.request_timeout(),
+        ..InFlightOptions::default()
+    };
     member
         .watch_hub
         .limit_queues(in_flight.bytes / WATCH_QUEUE_DIVISOR);
@@ -163,7 +166,6 @@ pub(super) fn services(
         let bytes = usize::try_from(limit / REVISION_EVENTS_DIVISOR).unwrap_or(usize::MAX);
         member.watch_hub.limit_revisions(bytes);
     }
-    in_flight.wait_timeout = config.request_timeout();
     tracing::info!(
         max_in_flight_bytes = in_flight.bytes,
         "limiting the memory for in-flight requests and responses"

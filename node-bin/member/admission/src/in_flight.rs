@@ -70,7 +70,6 @@ const LONG_TIMEOUT_FACTOR: u32 = 100;
 
 /// The resource that a permit is for. Requests acquire permits in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Kind {
     /// Requests that have arrived, and data that their clients sent ahead. These bytes are already in memory, so they
     /// cannot be made to wait.
@@ -108,12 +107,10 @@ const MEMORY_KINDS: [Kind; 4] = [Kind::Arrived, Kind::Request, Kind::Retained, K
 
 /// Admission control settings.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct InFlightOptions {
     /// `--max-in-flight-bytes`.
     pub bytes: usize,
     /// How long the proposal queue may make no progress before proposals are rejected.
-    #[doc(alias = "timeout")]
     pub wait_timeout: Duration,
     /// How long a client may go without reading or sending before its request is canceled. This applies only while
     /// other clients are waiting.

@@ -9,7 +9,6 @@ use transport_http::tls::TlsError;
 
 /// Why self-healing was aborted. The member exits with this error.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum HealError {
     /// A certificate file is invalid.
     #[error("cannot load the TLS files for contacting the other members: {0}")]

@@ -55,8 +55,10 @@ async fn large_gateway_requests_wait_for_memory() {
 
 /// Starts a server that can spare 4 MiB for joining responses, and that stores these values.
 async fn server_with_keys(keys: usize, value: &str) -> Server {
-    let mut budget = InFlightOptions::default();
-    budget.bytes = 32 << 20;
+    let budget = InFlightOptions {
+        bytes: 32 << 20,
+        ..InFlightOptions::default()
+    };
     let server = Server::with_budget("simple", service_options(), server_options(), budget).await;
     let puts = (0..keys).map(|key| request::put(format!("k{key}"), value));
     let fill_request = testkit::internal!(txn = request::txn(puts));

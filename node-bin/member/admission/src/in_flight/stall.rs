@@ -42,7 +42,6 @@ impl Account {
 /// A connection's progress counters. They distinguish a stalled request from one that is queued behind others on the
 /// same connection.
 #[derive(Default)]
-#[non_exhaustive]
 pub struct TransferProgress {
     /// Bytes of large requests received so far.
     pub received: AtomicU64,

@@ -224,25 +224,7 @@ async fn downgrade_enabled(
     None
 }
 
-/// Checks whether this member's version is compatible with the cluster that it is joining.
-pub async fn check_versions(
-    peers: &impl HttpGet,
-    cluster: &RemoteCluster,
-    local_id: MemberId,
-    local_version: Version,
-    timeout: Duration,
-) -> Result<(), JoinError> {
-    check_version_range(
-        peers,
-        cluster,
-        local_id,
-        local_version..=local_version,
-        timeout,
-    )
-    .await
-}
-
-/// Like [`check_versions`], but for a member that supports a range of versions. It advertises the lowest version in
+/// Checks whether this member is compatible with the cluster that it is joining. It advertises the lowest version in
 /// `supported`, and switches to the highest if the cluster is newer.
 pub(super) async fn check_version_range(
     peers: &impl HttpGet,
@@ -407,11 +389,11 @@ mod tests {
     async fn incompatible_versions_cannot_join() {
         let cluster = parse_cluster(&response(MEMBERS)).unwrap();
         let check = async |net: MockNetwork| {
-            check_versions(
+            check_version_range(
                 &net,
                 &cluster,
                 MemberId(8),
-                Version::new(3, 6, 16),
+                Version::new(3, 6, 16)..=Version::new(3, 6, 16),
                 MEMBERS_TIMEOUT,
             )
             .await

@@ -68,23 +68,6 @@ pub fn choose_encoding(
     })
 }
 
-/// Chooses an encoding that crashes no known member, or returns `None` while too little is known. The server no longer
-/// calls this function, because it does not wait for absent members.
-///
-/// `members` holds the versions of the other members, with `None` for a member that did not respond. If `has_timed_out`
-/// is set, unresponsive members are assumed to be newer than 3.4.
-pub fn form(
-    cluster_version: Option<Version>,
-    members: &[Option<Version>],
-    has_timed_out: bool,
-) -> Option<Encoding> {
-    let known: Vec<_> = members.iter().flatten().copied().collect();
-    let encoding_for = |announced| choose_encoding(cluster_version, &known, announced);
-    let is_settled =
-        known.len() == members.len() || encoding_for(V3_SINCE) == encoding_for(V3_USED_SINCE);
-    (is_settled || has_timed_out).then(|| encoding_for(V3_USED_SINCE))
-}
-
 /// Encodes the entry that publishes a member's name and client URLs.
 pub fn entry(
     encoding: Encoding,
@@ -149,30 +132,20 @@ mod tests {
 
     #[test]
     fn publish_uses_a_v2_or_v3_encoding_that_all_members_support() {
-        type Case<'a> = (Option<Version>, &'a [Option<Version>], Option<Encoding>);
-        let cases: [Case<'_>; 12] = [
-            (None, &[], Some(Encoding::V3)),
-            (None, &[v("3.6.16"), v("3.5.1")], Some(Encoding::V3)),
-            (None, &[v("3.6.16"), v("3.4.23")], Some(Encoding::V2)),
-            (None, &[v("3.7.3"), None], Some(Encoding::V3)),
-            (None, &[v("3.4.0"), v("3.7.3")], Some(Encoding::V3)),
-            (None, &[v("3.6.16"), None], None),
-            (None, &[None, None], None),
-            (v("3.0.0"), &[None], None),
-            (v("3.4.0"), &[None], Some(Encoding::V2)),
-            (v("3.5.0"), &[None, v("3.5.1")], Some(Encoding::V3)),
-            (v("3.6.0"), &[v("3.4.0")], Some(Encoding::V2)),
-            (v("3.7.0"), &[v("3.7.0")], Some(Encoding::V3)),
-        ];
-        for (cluster, members, expected) in cases {
-            assert_eq!(
-                form(cluster, members, false),
-                expected,
-                "{cluster:?} {members:?}"
-            );
-            assert!(form(cluster, members, true).is_some());
+        for (cluster, known, expected) in [
+            (None, &[][..], Encoding::V3),
+            (None, &["3.6.16", "3.5.1"], Encoding::V3),
+            (None, &["3.6.16", "3.4.23"], Encoding::V2),
+            (None, &["3.4.0", "3.7.3"], Encoding::V3),
+            (v("3.4.0"), &[], Encoding::V2),
+            (v("3.5.0"), &["3.5.1"], Encoding::V3),
+            (v("3.6.0"), &["3.4.0"], Encoding::V2),
+            (v("3.7.0"), &["3.7.0"], Encoding::V3),
+        ] {
+            let known: Vec<_> = known.iter().flat_map(|version| v(version)).collect();
+            let chosen = choose_encoding(cluster, &known, V3_USED_SINCE);
+            assert_eq!(chosen, expected, "{cluster:?} {known:?}");
         }
-        assert_eq!(form(None, &[None, v("3.4.0")], true), Some(Encoding::V2));
         for (cluster, expected) in [
             (None, None),
             (v("3.0.0"), None),
