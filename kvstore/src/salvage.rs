@@ -62,7 +62,7 @@ pub struct Inspection {
     /// The newest MVCC revision as of this commit.
     pub revision: i64,
     /// The problems found. Empty if the commit's contents are intact.
-    pub flaws: Vec<Defect>,
+    pub defects: Vec<Defect>,
 }
 
 /// A problem found in the contents of a database file as of one commit.
@@ -97,7 +97,7 @@ pub fn inspect(file: &SalvageFile, progress: &mut dyn FnMut(u64)) -> Vec<Inspect
         .all(|inspection| inspection.walk.buckets.is_empty())
     {
         let mut orphaned = Inspection::new(file, find_newest_root_page(file), progress);
-        orphaned.flaws.insert(0, Defect::Unnamed);
+        orphaned.defects.insert(0, Defect::Unnamed);
         inspections.push(orphaned);
     }
     inspections
@@ -224,18 +224,22 @@ impl Inspection {
             stored: Stored::new(position, membership, history.last.main > FIRST_REVISION),
             revision: history.last.main.max(compacted),
             last_put: history.last_put,
-            flaws: defects,
+            defects: defects,
         }
     }
 
     /// Returns whether this commit was found by scanning the pages, rather than through a meta page.
     pub fn is_unreferenced(&self) -> bool {
-        matches!(self.flaws.first(), Some(Defect::Unnamed))
+        matches!(self.defects.first(), Some(Defect::Unnamed))
     }
 
     /// Returns the number of bytes of rows that [`Rebuilt::open`] will copy.
     pub fn bytes_to_copy(&self) -> u64 {
-        if self.flaws.is_empty() { 0 } else { self.bytes }
+        if self.defects.is_empty() {
+            0
+        } else {
+            self.bytes
+        }
     }
 
     /// Returns the number of leaf and branch pages without a checksum. A corrupted value in such a page cannot be

@@ -149,7 +149,7 @@ fn explain(failure: &Failure) -> (String, Option<&'static str>) {
             "this member has run in the cluster before, but its data directory is empty; check that the correct \
              volume is mounted. Runbook: node-bin/docs/runbooks/lost-data.md#empty-or-outdated-data-directory",
         ),
-        Some(BootError::Join(JoinError::NoAnswer)) => Some(
+        Some(BootError::Join(JoinError::NoResponse)) => Some(
             "check that --initial-cluster lists the peer URLs of running members; the preceding warnings give the \
              error for each URL. Runbook: node-bin/docs/runbooks/cannot-join.md",
         ),

@@ -59,12 +59,12 @@ impl Rebuilt {
         config.max_learners = usize::MAX;
         let mut build_backend = || -> Result<(BoltBackend, u64), BackendError> {
             let scratch = scratch_disk(scratch)?;
-            let disk = match inspection.filter(|state| state.flaws.is_empty()) {
+            let disk = match inspection.filter(|state| state.defects.is_empty()) {
                 Some(intact) => intact.walk.overlay(scratch)?,
                 None => Overlay::empty(scratch),
             };
             let backend = BoltBackend::with_disk(OfflineDisk(disk), CACHE_BYTES)?;
-            let orphaned_rows = match inspection.filter(|state| !state.flaws.is_empty()) {
+            let orphaned_rows = match inspection.filter(|state| !state.defects.is_empty()) {
                 Some(corrupt) => copy_rows(corrupt, &backend, progress)?,
                 None => 0,
             };
@@ -258,7 +258,7 @@ fn copy_rows(
         }
     });
     let mut missing: Vec<(i64, i64)> = Vec::new();
-    for defect in &inspection.flaws {
+    for defect in &inspection.defects {
         match defect {
             Defect::Missing(gap) if gap.bucket.as_deref() == Some(key_bucket) => {
                 let (first, last) = revisions_in(gap);

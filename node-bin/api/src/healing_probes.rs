@@ -49,7 +49,7 @@ pub fn serve_status(
                 None => Security::Plain,
             },
         };
-        let socket = PeerListener::Socket(listener.socket.into());
+        let socket = PeerListener::Socket(listener.socket);
         client_port::serve(
             InFlight::default(),
             socket,

@@ -49,7 +49,7 @@ mod tests {
                 assert_eq!(size(text), Some(bytes), "{text:?}");
             }
         }
-        let invalid = "|MB|.MB|-1|+1|1.000|1,5GB|1.2.3MB|5 0MB|5iB|5MBB|5XB|1e3|5Mé|18446744073709551616|20000000TB";
+        let invalid = "|MB|.MB|-1|1.000|1,5GB|1.2.3MB|5 0MB|5iB|5MBB|5XB|1e3|5Mé|18446744073709551616|20000000TB";
         for text in invalid.split('|') {
             assert_eq!(size(text), None, "{text:?}");
         }

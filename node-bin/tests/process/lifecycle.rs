@@ -149,7 +149,7 @@ fn a_signal_stops_a_member_that_waits_for_dns() {
         &temp_dir.path().join("m"),
         &["--initial-cluster", "m=http://a.name.invalid:2380"],
     );
-    member.wait_for_log("failed to resolve URL host");
+    member.wait_for_log("failed to resolve URL Host");
     assert_eq!(member.terminate().code(), Some(0));
 }
 

@@ -96,7 +96,7 @@ fn the_runbook_works_as_printed() {
         let add = lines.next().unwrap();
         eventually("added", || try_output(&mut node_bin_command(add)).is_ok());
         let mut member = cluster.command(index);
-        member.args(lines.next().unwrap().split(' '));
+        member.args(shlex::split(lines.next().unwrap()).unwrap());
         members.push(MemberProcess::start(member, cluster.ports[index]));
     }
     assert_eq!(keys(&members[1]), ["early", "late"]);

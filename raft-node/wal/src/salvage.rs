@@ -49,7 +49,7 @@ pub struct SalvagedLog {
     /// The snapshot records.
     pub snapshots: Vec<WalSnapshot>,
     /// The problems found, each with its path.
-    pub flaws: Vec<(PathBuf, Defect)>,
+    pub defects: Vec<(PathBuf, Defect)>,
     /// Whether no entry follows the last missing records, so that those may have been the newest entries.
     pub ends_with_gap: bool,
 }
@@ -282,7 +282,7 @@ impl Reader {
         let mut defects = Vec::new();
         let owner = find_owner(&runs);
         if owner.is_some_and(|owner| *self.log.owner.get_or_insert(owner) != owner) {
-            return self.log.flaws.push((path.into(), Defect::Foreign));
+            return self.log.defects.push((path.into(), Defect::Foreign));
         }
         let mut read_end = 0;
         for run in &runs {
@@ -313,7 +313,7 @@ impl Reader {
         }
         defects.dedup();
         let defects = defects.into_iter().map(|defect| (path.into(), defect));
-        self.log.flaws.extend(defects);
+        self.log.defects.extend(defects);
     }
 
     fn start_run(&mut self) {
@@ -410,7 +410,7 @@ impl Reader {
         if let Some(index) = self.first_conflict {
             log.committed.split_off(&index);
             log.uncommitted.clear();
-            log.flaws.push((dir.into(), Defect::Impossible));
+            log.defects.push((dir.into(), Defect::Impossible));
         }
         // etcd may write the hard state for a received snapshot before the snapshot record. The entries that the
         // snapshot replaced then appear to be committed, so discard them.

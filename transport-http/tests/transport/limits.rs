@@ -22,7 +22,7 @@ fn scan_limits(dir: &Path, undocumented: &mut Vec<String>) -> usize {
                 .split_once("const ")
                 .and_then(|(_, rest)| rest.split_once(": "));
             if let Some((name, kind)) = constant
-                && name.ends_with("_MAX")
+                && (name.starts_with("MAX_") || name.ends_with("_MAX"))
                 && ["usize", "u32", "u64"]
                     .iter()
                     .any(|unsigned| kind.starts_with(unsigned))

@@ -61,12 +61,14 @@ pub fn open(
         .http_status_as_error(false)
         .allow_non_standard_methods(true)
         .accept("")
+        // Each header must fit into it.
+        .output_buffer_size(1 << 20)
         .timeout_connect(Some(timeout))
         .timeout_per_read(Some(timeout))
         .timeout_per_write(Some(timeout));
     let mut request = Request::builder().method(method).uri(url);
     for (name, value) in headers {
-        request = request.header(*name, *value);
+        request = request.header(*name, value.as_bytes());
     }
     let response = config.build().new_agent().run(request.body(body.as_ref())?);
     let (head, body) = response

@@ -71,7 +71,7 @@ impl Interruptions {
             if this.stop.is_cancelled() {
                 ServerError::Stopped
             } else {
-                ServerError::from(this.period.lock().fault).into()
+                ServerError::from(this.period.lock().fault)
             }
         }
     }
@@ -120,7 +120,7 @@ impl Interruptions {
     pub(super) fn rejection(&self, policy: WhenBehind) -> Option<ServerError> {
         let period = self.period.lock();
         let is_rejected = policy == WhenBehind::Terminates && period.is_behind;
-        is_rejected.then(|| ServerError::from(period.fault).into())
+        is_rejected.then(|| ServerError::from(period.fault))
     }
 }
 

@@ -157,9 +157,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         let acquire_permit = async move { account.acquire(Kind::Scan, CHUNK_BYTES).await };
         let offload = self.backend.offload();
         let reader = self.backend.reader();
-        Ok(offload
-            .read_with_permit(reader, acquire_permit, read)
-            .await?)
+        offload.read_with_permit(reader, acquire_permit, read).await
     }
 }
 

@@ -66,8 +66,8 @@ impl<'a, B: ServerBackend> Rpc<'a, B> {
     fn diagnose_permit_error(&self, error: ServerError) -> ServerError {
         match self.backend.fault() {
             Some(fault) if fault != raft_node::Fault::Damaged => ServerError::from(fault),
-            _ if self.backend.status().leader.is_none() => ServerError::Timeout.into(),
-            _ => error.into(),
+            _ if self.backend.status().leader.is_none() => ServerError::Timeout,
+            _ => error,
         }
     }
 }

@@ -195,7 +195,7 @@ impl<'a, B: ServerBackend> Rpc<'a, B> {
     /// Same as [`authorize`](Self::authorize) and [`ServerBackend::propose_as`].
     pub async fn propose(&self, request: Request) -> Result<Response> {
         let user = self.authorize(Operation::from(&request)).await?;
-        Ok(self.propose_as(user, request).await?)
+        self.propose_as(user, request).await
     }
 
     /// Starts a child span if the RPC is being traced. It is boxed so that it does not inflate the future of every RPC.

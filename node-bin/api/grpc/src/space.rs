@@ -24,7 +24,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         Box::pin(async {
             // Authorize first, so that an unauthorized client can neither use up a limit nor learn which keys exist.
             self.authorize(operation).await?;
-            Ok(limits.admit(self.backend, operation).await?)
+            limits.admit(self.backend, operation).await
         })
         .await
     }

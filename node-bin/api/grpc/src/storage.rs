@@ -32,10 +32,10 @@ impl<B: ServerBackend> Rpc<'_, B> {
             if !reader.disk_is_full() {
                 last_had_space_at = Instant::now();
             } else if last_had_space_at.elapsed() >= timeout {
-                return Err(ServerError::from(Fault::DiskFull).into());
+                return Err(ServerError::from(Fault::DiskFull));
             }
             if reader.commit_duration() > COMMIT_TIMEOUT {
-                return Err(ServerError::from(Fault::DiskStalled).into());
+                return Err(ServerError::from(Fault::DiskStalled));
             }
             sleep(POLL_INTERVAL).await;
         }

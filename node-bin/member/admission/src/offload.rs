@@ -155,7 +155,7 @@ impl Offload {
         read: impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static,
     ) -> Result<T> {
         let read = self.read_with_permit(reader, async { Ok(()) }, read);
-        Ok(read.await?)
+        read.await
     }
 
     /// Like [`read`](Self::read), but a long read first awaits `acquire_permit`, and holds the resulting permit until it
@@ -220,14 +220,14 @@ impl DiskThreads {
             }))
         };
         if let Ok(permit) = Arc::clone(&permits).try_acquire_owned() {
-            return Ok(start(permit).await?);
+            return start(permit).await;
         }
         let queued_task = self.runtime.spawn(async move {
             let permit = timeout(DISK_THREAD_TIMEOUT, permits.acquire_owned());
             let permit = permit
                 .await
                 .map_err(|_| ServerError::from(Fault::DiskStalled))?;
-            Ok(start(permit.map_err(|_| ServerError::Stopped)?).await?)
+            start(permit.map_err(|_| ServerError::Stopped)?).await
         });
         joined(queued_task).await?
     }

@@ -119,7 +119,7 @@ impl RunningMember {
 
     async fn promote_as_leader(&self, id: MemberId) -> Result<Vec<Member>> {
         if !self.is_leader() {
-            return Err(ServerError::NotLeader.into());
+            return Err(ServerError::NotLeader);
         }
         let member = self
             .reader
@@ -199,7 +199,7 @@ impl MembershipBackend for RunningMember {
                         .promote(url, id, token, self.config.request_timeout())
                         .await
                     {
-                        return Ok(outcome?);
+                        return outcome;
                     }
                 }
                 tokio::time::sleep(CONF_CHANGE_RETRY_DELAY).await;

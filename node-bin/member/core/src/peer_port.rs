@@ -203,7 +203,7 @@ impl PeerState for RunningMember {
     async fn promote(&self, id: MemberId, authorization: Option<&[u8]>) -> Result<Vec<Member>> {
         let user = identify(self, authorization.map(bare_token), None).await?;
         self.reader.auth().check_admin(&user)?;
-        Ok(self.promote_locally(id).await?)
+        self.promote_locally(id).await
     }
 
     async fn hash_kv(&self, revision: i64) -> Result<HashKv, String> {

@@ -125,18 +125,21 @@ impl PrefixLimits {
     pub async fn measure(self: Arc<Self>, backend: Arc<impl ServerBackend>) {
         loop {
             let started = Instant::now();
-            for limit in &self.0 {
-                let previous_estimate = limit.bytes.load(Relaxed);
-                let prefix = limit.prefix.clone().into_bytes();
+            for (index, limit) in self.0.iter().enumerate() {
+                let limits = Arc::clone(&self);
                 let sum = backend.offload().read(backend.reader(), move |reader| {
+                    let limit = &limits.0[index];
+                    // Read this only now. Otherwise, a put would count twice if it is applied while the scan is queued.
+                    let previous_estimate = limit.bytes.load(Relaxed);
+                    let prefix = limit.prefix.as_bytes();
                     let mut sum = 0;
-                    let end = prefix_end(&prefix);
-                    let keys = KeyInterval::new(&prefix, &end);
+                    let end = prefix_end(prefix);
+                    let keys = KeyInterval::new(prefix, &end);
                     reader.for_each_size(keys, &mut |_, bytes| sum += bytes)?;
-                    Ok::<u64, _>(sum)
+                    Ok::<(u64, u64), _>((previous_estimate, sum))
                 });
                 // On failure, keep the previous estimate, which continues to grow.
-                if let Ok(sum) = sum.await {
+                if let Ok((previous_estimate, sum)) = sum.await {
                     // Atomically replace `previous_estimate` with `sum`, preserving any growth admitted in the
                     // meantime.
                     limit

@@ -82,7 +82,7 @@ impl RunningMember {
     /// Proposes an entry with request ID `id` and waits until it is applied. On a full disk, the proposal is accepted
     /// as long as the WAL has space; it is up to the services to reject requests that grow the store.
     pub async fn submit(&self, id: u64, data: Bytes) -> ProposalResult {
-        Ok(self.submit_with_urgency(id, data, false).await?)
+        self.submit_with_urgency(id, data, false).await
     }
 
     /// Like [`submit`](RunningMember::submit), but an urgent proposal is accepted even when others are rejected.
@@ -97,7 +97,7 @@ impl RunningMember {
     pub async fn submit_in_term(&self, id: u64, data: Bytes, term: u64) -> ProposalResult {
         self.check_proposal(data.len(), true)?;
         let propose = || self.node.propose_in_term(id, data, term);
-        Ok(self.await_proposal(propose).await?)
+        self.await_proposal(propose).await
     }
 
     /// Checks that a proposal of `bytes` may be made now.
@@ -288,9 +288,9 @@ impl ServerBackend for RunningMember {
                 }
                 Ok(())
             }
-            Some(Err(ReadError::TooManyRequests)) => Err(ServerError::TooManyRequests.into()),
+            Some(Err(ReadError::TooManyRequests)) => Err(ServerError::TooManyRequests),
             Some(Err(ReadError::Behind(fault))) => Err(ServerError::from(fault)),
-            Some(Err(ReadError::Stopped)) => Err(ServerError::Stopped.into()),
+            Some(Err(ReadError::Stopped)) => Err(ServerError::Stopped),
             Some(Err(_)) | None => Err(self.timeout_error(started)),
         }
     }

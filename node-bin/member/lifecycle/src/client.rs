@@ -98,7 +98,7 @@ fn read_user(settings: &HealingConfig) -> Result<Option<User>, HealError> {
     fs::read_to_string(path)
         .and_then(parse)
         .map_err(|source| HealError::File {
-            doing: "read",
+            action: "read",
             path: path.clone(),
             source,
         })

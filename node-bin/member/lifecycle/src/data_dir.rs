@@ -116,7 +116,7 @@ pub(super) struct DataDir {
 fn file_error(action: &'static str, path: &Path) -> impl Fn(io::Error) -> HealError + use<> {
     let path = path.to_path_buf();
     move |source| HealError::File {
-        doing: action,
+        action,
         path: path.clone(),
         source,
     }

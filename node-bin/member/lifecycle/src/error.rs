@@ -17,10 +17,10 @@ pub enum HealError {
     #[error(transparent)]
     Flags(#[from] BootError),
     /// A file cannot be read or changed.
-    #[error("cannot {doing} {} while preparing this member: {source}", path.display())]
+    #[error("cannot {action} {} while preparing this member: {source}", path.display())]
     File {
         /// The failed operation.
-        doing: &'static str,
+        action: &'static str,
         /// The file or directory.
         path: PathBuf,
         /// The cause.

@@ -343,7 +343,7 @@ impl SpaceTask {
             Ok(_) => self.metrics.compactions.increment(1),
             // Another member compacted first.
             Err(ServerError::Apply(ApplyError::Compacted)) => {}
-            Err(error) => return Err(error.into()),
+            Err(error) => return Err(error),
         }
         Ok(())
     }

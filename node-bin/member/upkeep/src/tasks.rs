@@ -181,7 +181,7 @@ async fn publish_once(member: &RunningMember, client_urls: &[String]) -> Result<
         Ok(false)
     };
     if let Err(error) = member.wait_linearizable().await {
-        return log_failure(error.into());
+        return log_failure(error);
     }
     boot::check_owner(&member.config, member.id(), &member.reader.members())?;
     // The read has shown that the store is current, so an entry would only cost two more round trips.

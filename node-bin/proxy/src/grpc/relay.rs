@@ -111,7 +111,7 @@ pub(super) async fn relay(
         Some((account, bytes)) => Some(account.acquire(Kind::Retained, bytes).await),
         None => None,
     };
-    let permit = permit.transpose().map_err(ServerError::from)?;
+    let permit = permit.transpose()?;
     let responses = cluster.stream(&path, request).await.map_err(to_status)?;
     Ok(relay_responses(responses, permit, namespace.clone(), path).boxed())
 }

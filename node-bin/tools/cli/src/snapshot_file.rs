@@ -28,15 +28,16 @@ pub fn cause(error: &OfflineError, path: &Path) -> Option<String> {
         OfflineError::Unsigned(length) => match offline::status(path) {
             Ok(_) if length.is_multiple_of(SECTOR_BYTES) => return None,
             Ok(_) => "the file is truncated, or has extra bytes at its end".into(),
-            Err(OfflineError::Backend {
-                source: BackendError::Damaged(reason),
-                ..
-            }) => reason,
-            Err(other) => other.to_string(),
+            Err(other) => return Some(explain(&other, path)),
         },
+        OfflineError::Backend {
+            source: BackendError::Damaged(reason),
+            ..
+        } => reason.clone(),
         _ => return None,
     };
     Some(format!(
-        "{name} is not a valid snapshot: {detail}; decompress it if it is compressed, copy it again from its source, or use another snapshot"
+        "{name} is not a valid snapshot: {detail}; decompress it if it is compressed, copy it again from its source, \
+         or use another snapshot"
     ))
 }

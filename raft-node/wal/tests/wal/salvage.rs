@@ -45,13 +45,13 @@ fn entries_before_and_after_a_hole_are_found() {
         }
         wal.append(None, &[entry(2, 4, "four")]).unwrap();
     };
-    assert_eq!(salvage_after_loss(write, &[]).flaws, []);
+    assert_eq!(salvage_after_loss(write, &[]).defects, []);
     let log = salvage_after_loss(write, &["two"]);
     assert_eq!(committed(&log), [(2, 1), (2, 3)]);
     assert_eq!(log.uncommitted, [entry(2, 4, "four")]);
-    assert_matches!(log.flaws[..], [(_, Defect::Hole(_))]);
+    assert_matches!(log.defects[..], [(_, Defect::Hole(_))]);
     let log = salvage_after_loss(write, &["four"]);
-    assert!(log.uncommitted.is_empty() && matches!(log.flaws[..], [(_, Defect::End(_))]));
+    assert!(log.uncommitted.is_empty() && matches!(log.defects[..], [(_, Defect::End(_))]));
 }
 
 #[test]

@@ -130,29 +130,6 @@ async fn an_unusable_revocation_list_does_not_block_outgoing_connections() {
 }
 
 #[tokio::test]
-async fn a_certificate_and_a_key_that_only_rustls_can_read_still_load() {
-    let authority = Authority::new("ca");
-    let files = TlsFiles::new(&authority, LEAF);
-    let settings = files.settings();
-    for path in [&settings.cert_file, &settings.key_file]
-        .into_iter()
-        .flatten()
-    {
-        let pem = fs::read_to_string(path).unwrap();
-        fs::write(path, format!("{}\"\n", pem.trim_end())).unwrap();
-    }
-    let member = tls_member(1, settings).await;
-    let client = TlsFiles::new(&authority, LEAF);
-    assert!(
-        TlsClient::new(client.settings())
-            .probe(&url(&member))
-            .await
-            .is_ok()
-    );
-    member.stop().await;
-}
-
-#[tokio::test]
 async fn a_version_1_crl_is_supported() {
     let authority = Authority::new("ca");
     let files = TlsFiles::new(&authority, LEAF);

@@ -34,11 +34,11 @@ pub fn bolt(data: &[u8]) {
     };
     let mut total_bytes = 0;
     for state in inspect(&file, &mut |row_bytes| total_bytes += row_bytes) {
-        for defect in &state.flaws {
+        for defect in &state.defects {
             assert!(!defect.to_string().contains(char::is_control), "{defect}");
         }
         let open_result = Rebuilt::open(Some(&state), None, &mut drop);
-        if let (Err(error), []) = (open_result, &state.flaws[..]) {
+        if let (Err(error), []) = (open_result, &state.defects[..]) {
             panic!("{error}");
         }
     }

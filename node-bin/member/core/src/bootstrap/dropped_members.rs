@@ -50,13 +50,13 @@ pub async fn find_dropper(
         (response.status() == StatusCode::OK && *cluster == ids.cluster_id.to_string())
             .then_some(peer)
     };
-    let mut answers = FuturesUnordered::new();
+    let mut replies = FuturesUnordered::new();
     for peer in peers {
-        answers.extend(peer.peer_urls.into_iter().map(|url| ask(peer.id, url)));
+        replies.extend(peer.peer_urls.into_iter().map(|url| ask(peer.id, url)));
     }
-    while let Some(answer) = answers.next().await {
-        if answer.is_some() {
-            return answer;
+    while let Some(reply) = replies.next().await {
+        if reply.is_some() {
+            return reply;
         }
     }
     None

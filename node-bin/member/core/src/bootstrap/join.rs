@@ -33,7 +33,7 @@ pub enum JoinError {
     #[error(
         "cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs"
     )]
-    NoAnswer,
+    NoResponse,
     /// The first member that responded has an empty member list.
     #[error(
         "cannot fetch cluster info from peer urls: failed to get raft cluster member(s) from the given URLs"
@@ -104,7 +104,7 @@ pub async fn remote_cluster(
             Err(error) => tracing::warn!(address, error, "failed to get cluster response"),
         }
     }
-    Err(JoinError::NoAnswer)
+    Err(JoinError::NoResponse)
 }
 
 /// Fetches the cluster as described by the member at `url`, without logging failures.
@@ -367,7 +367,7 @@ mod tests {
 
         assert_eq!(
             remote_cluster(&net, &urls(&["http://x"]), MEMBERS_TIMEOUT).await,
-            Err(JoinError::NoAnswer)
+            Err(JoinError::NoResponse)
         );
         let empty = MockNetwork::default().with("http://a/members", "[]");
         assert_eq!(

@@ -28,7 +28,7 @@ use tokio::{
 use transport_core::MemberId;
 
 pub use self::rules::{Announcement, Objection, StartKind, Takeover};
-use self::rules::{Answer, Answers, FirstStart};
+use self::rules::{FirstStart, Replies, Reply};
 use super::join;
 use crate::peers::peer_client::{HttpGet, PeerClient};
 
@@ -111,17 +111,17 @@ impl PeerCheck {
         }
         let announcement = Announcement { kind, ids };
         let mut responses = self.ask(announcement, urls);
-        let mut answers = Answers::new();
+        let mut replies = Replies::new();
         let minority_deadline = Instant::now() + MINORITY_WAIT;
         loop {
             let is_overdue = Instant::now() >= minority_deadline;
-            match rules::judge_first_start(announcement, members, &answers, is_overdue)? {
+            match rules::judge_first_start(announcement, members, &replies, is_overdue)? {
                 FirstStart::Proceed => break,
                 FirstStart::Wait(reason) if is_overdue => self.set_wait_reason(reason),
                 FirstStart::Wait(_) => {}
             }
             let next = timeout_at(Instant::now() + POLL_INTERVAL, responses.next()).await;
-            answers.extend(next.ok().flatten());
+            replies.extend(next.ok().flatten());
         }
         self.wait_reason.lock().take();
         Ok(())
@@ -150,38 +150,35 @@ impl PeerCheck {
         {
             return Ok(Takeover::Proceed);
         }
-        let mut answers = Answers::new();
+        let mut replies = Replies::new();
         let period = TAKEOVER_WAIT.max(self.request_timeout);
         let mut deadline = Instant::now() + period;
-        let judge = |answers: &_| rules::judge_takeover(ids, members, answers);
+        let judge = |replies: &_| rules::judge_takeover(ids, members, replies);
         // An objection does not end the wait: the quorum may still answer, and another forced start must hear of this one.
-        while let Ok(Some((url, answer))) = timeout_at(deadline, responses.next()).await {
-            if answer
+        while let Ok(Some((url, reply))) = timeout_at(deadline, responses.next()).await {
+            if reply
                 .announces(StartKind::Replaying, ids.cluster_id)
                 .is_some()
             {
                 self.set_wait_reason(rules::Wait::Starting(url.clone()));
                 deadline = Instant::now() + period;
             }
-            if !matches!(answer, Answer::Silent(_)) {
-                answers.insert(url, answer);
+            if !matches!(reply, Reply::Unreachable(_)) {
+                replies.insert(url, reply);
             }
-            if judge(&answers) == Ok(Takeover::QuorumExists) {
+            if judge(&replies) == Ok(Takeover::QuorumExists) {
                 return Ok(Takeover::QuorumExists);
             }
         }
         let callers = self.callers.lock().clone().into_iter();
-        let unasked = callers.filter(|url| !answers.contains_key(url));
+        let unasked = callers.filter(|url| !replies.contains_key(url));
         let ask = async |url: String| (url.clone(), self.ask_once(&url).await);
-        let mut late_answers = join_all(unasked.map(ask)).await;
+        let mut late_replies = join_all(unasked.map(ask)).await;
         // A member that has been removed is told so once this one runs.
-        late_answers.retain(|(url, answer)| {
-            answer
-                .member_at(url)
-                .is_none_or(|id| !removed.contains(&id))
-        });
-        answers.extend(late_answers);
-        judge(&answers)
+        late_replies
+            .retain(|(url, reply)| reply.member_at(url).is_none_or(|id| !removed.contains(&id)));
+        replies.extend(late_replies);
+        judge(&replies)
     }
 
     /// Whether one of these URLs is advertised by this process, or reaches its announcement.
@@ -189,9 +186,9 @@ impl PeerCheck {
         if urls.iter().any(|url| advertised_urls.contains(url)) {
             return true;
         }
-        let answers = join_all(urls.iter().map(|url| self.ask_once(url))).await;
-        (answers.iter())
-            .any(|answer| answer.announces(StartKind::Forced, ids.cluster_id) == Some(ids.node_id))
+        let replies = join_all(urls.iter().map(|url| self.ask_once(url))).await;
+        (replies.iter())
+            .any(|reply| reply.announces(StartKind::Forced, ids.cluster_id) == Some(ids.node_id))
     }
 
     /// Publishes the announcement, and returns an endless stream of the answers at these URLs.
@@ -199,31 +196,33 @@ impl PeerCheck {
         &self,
         announcement: Announcement,
         urls: BTreeSet<String>,
-    ) -> SelectAll<BoxStream<'_, (String, Answer)>> {
+    ) -> SelectAll<BoxStream<'_, (String, Reply)>> {
         self.announcement.send_replace(Some(announcement));
         stream::select_all(urls.into_iter().map(|url| {
-            let answers = stream::unfold((url, Duration::ZERO), move |(url, delay)| async move {
+            let replies = stream::unfold((url, Duration::ZERO), move |(url, delay)| async move {
                 sleep(delay).await;
-                let answer = self.ask_once(&url).await;
-                Some(((url.clone(), answer), (url, POLL_INTERVAL)))
+                let reply = self.ask_once(&url).await;
+                Some(((url.clone(), reply), (url, POLL_INTERVAL)))
             });
-            answers.boxed()
+            replies.boxed()
         }))
     }
 
-    async fn ask_once(&self, url: &str) -> Answer {
+    async fn ask_once(&self, url: &str) -> Reply {
         let address = format!("{url}/members");
         let response = match self.peers.get(&address, self.request_timeout).await {
             Ok(response) => response,
-            Err(error) => return Answer::Silent(error),
+            Err(error) => return Reply::Unreachable(error),
         };
         let header = response.headers().get(ANNOUNCEMENT_HEADER);
         match header.and_then(|text| Announcement::parse(text.to_str().ok()?)) {
             Some(announcement) if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
-                Answer::Starting(announcement)
+                Reply::Starting(announcement)
             }
-            _ => join::parse_cluster(&response)
-                .map_or_else(|error| Answer::Silent(error.into_text()), Answer::Running),
+            _ => join::parse_cluster(&response).map_or_else(
+                |error| Reply::Unreachable(error.into_text()),
+                Reply::Running,
+            ),
         }
     }
 

@@ -145,7 +145,7 @@ where
             Err(ServerError::NoResponse(error)) => {
                 tracing::debug!(url, error, "the leader did not respond to a lease request");
             }
-            outcome => return Ok(outcome?),
+            outcome => return outcome,
         }
     }
     Err(ServerError::NotLeader)

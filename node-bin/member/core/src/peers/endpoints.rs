@@ -183,7 +183,7 @@ pub(crate) fn parse_promotion_response(status: StatusCode, body: &[u8]) -> Resul
         *known == status && (status != StatusCode::PRECONDITION_FAILED || text.contains(known_text))
     });
     Err(match known {
-        Some((error, ..)) => error.clone().into(),
+        Some((error, ..)) => error.clone(),
         None => ServerError::NoResponse(format!("member promote: unknown error({text})")),
     })
 }
@@ -464,8 +464,8 @@ mod tests {
         let lagging =
             "etcdserver: can only promote a learner member which is in sync with leader\n";
         assert_eq!(read(412, lagging), Err(ServerError::LearnerNotReady));
-        assert_matches!(read(412, "x"), Err(ServerError::Other(_)));
-        assert_matches!(read(500, "x"), Err(ServerError::Other(_)));
+        assert_matches!(read(412, "x"), Err(ServerError::NoResponse(_)));
+        assert_matches!(read(500, "x"), Err(ServerError::NoResponse(_)));
     }
 
     #[tokio::test]

@@ -145,7 +145,7 @@ fn success_body(response: &Response<Bytes>) -> Result<Bytes> {
     match response.status() {
         StatusCode::OK => Ok(response.body().clone()),
         StatusCode::NOT_FOUND => Err(ApplyError::LeaseNotFound.into()),
-        StatusCode::REQUEST_TIMEOUT => Err(ServerError::TimeoutWaitAppliedIndex.into()),
+        StatusCode::REQUEST_TIMEOUT => Err(ServerError::TimeoutWaitAppliedIndex),
         status => {
             let text = String::from_utf8_lossy(response.body());
             Err(ServerError::NoResponse(format!(
@@ -170,11 +170,6 @@ fn check_lease_id(requested: i64, received: i64) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    #![expect(
-        clippy::disallowed_methods,
-        reason = "also covers the released wrappers"
-    )]
-
     use std::assert_matches;
 
     use http_body_util::Full;
@@ -325,7 +320,11 @@ mod tests {
             (200, b"\xff"),
         ] {
             let outcome = read(status, body);
-            assert_matches!(outcome, Err(ServerError::Other(_)), "{status} {body:?}");
+            assert_matches!(
+                outcome,
+                Err(ServerError::NoResponse(_)),
+                "{status} {body:?}"
+            );
         }
     }
 }

@@ -108,7 +108,7 @@ impl PeerClient {
             );
             return None;
         }
-        Some(outcome.map_err(Into::into))
+        Some(outcome)
     }
 }
 

@@ -186,7 +186,7 @@ impl<'a> Reconciler<'a> {
                     name = name(id),
                     "members file: transferring leadership, because the list omits this member"
                 );
-                return Ok(member.move_leader(id).await?);
+                return member.move_leader(id).await;
             }
             Change::AddLearner(id, listed_member) => {
                 tracing::info!(name = listed_member.name, %id, "members file: adding a learner");

@@ -65,7 +65,7 @@ pub(super) async fn ensure_auth_enabled(member: &RunningMember, path: &Path) -> 
     member
         .wait_linearizable()
         .await
-        .map_err(|error| format_error(error.into()))?;
+        .map_err(|error| format_error(error))?;
     if is_done() {
         return Ok(());
     }

@@ -90,12 +90,15 @@ impl Source {
             let wal_dir = wal_dir.unwrap_or(data_dir.join("member/wal"));
             wal::verify(&RealDisk, &wal_dir, start.cloned()).is_err()
         };
-        let has_flawed_end = log.ends_with_gap
-            || matches!(log.flaws.last(), Some((_, Defect::End(_) | Defect::Empty)));
+        let has_defective_end = log.ends_with_gap
+            || matches!(
+                log.defects.last(),
+                Some((_, Defect::End(_) | Defect::Empty))
+            );
         Ok(Source {
             name: data_dir.display().to_string(),
             kind: Kind::Directory,
-            lacks_log_end: log.segments == 0 || (has_flawed_end && is_rejected_by_server()),
+            lacks_log_end: log.segments == 0 || (has_defective_end && is_rejected_by_server()),
             cluster: evidence.log.owner.map(|owner| owner.cluster_id),
             evidence,
         })

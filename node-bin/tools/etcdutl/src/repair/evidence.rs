@@ -85,7 +85,9 @@ impl Base {
     }
 
     pub(crate) fn has_intact_pages(&self) -> bool {
-        self.inspection.as_ref().is_none_or(|s| s.flaws.is_empty())
+        self.inspection
+            .as_ref()
+            .is_none_or(|s| s.defects.is_empty())
     }
 }
 
@@ -207,7 +209,7 @@ impl Evidence {
             .flat_map(|base| &mut base.inspection)
         {
             // These are guesses about pages without checksums, but the file has its own.
-            (inspection.flaws).retain(|flaw| !matches!(flaw, DatabaseDefect::Doubtful(_)));
+            (inspection.defects).retain(|defect| !matches!(defect, DatabaseDefect::Doubtful(_)));
         }
         offline::verify_checksum(file)?;
         Ok(evidence)
@@ -246,7 +248,7 @@ impl Evidence {
         let inspections = progress::step(&format!("reading {name}"), 2 * file_size(file), read);
         let is_newest_intact = inspections
             .first()
-            .is_some_and(|newest| newest.flaws.is_empty());
+            .is_some_and(|newest| newest.defects.is_empty());
         for (position, inspection) in inspections.into_iter().enumerate() {
             self.base_states.push(Base {
                 name: match position {
@@ -312,7 +314,7 @@ impl Evidence {
         };
         self.log.committed.contains_key(&1)
             && !snapshots.any(|(index, term)| index > 0 && term == 1)
-            && !self.log.flaws.iter().any(has_hole)
+            && !self.log.defects.iter().any(has_hole)
             && !self
                 .base_states
                 .iter()
@@ -328,7 +330,7 @@ impl Evidence {
         let (index, term) = stored.applied();
         if index == 0 {
             let has_data =
-                inspection.revision > 1 || !inspection.flaws.is_empty() || !self.starts_empty();
+                inspection.revision > 1 || !inspection.defects.is_empty() || !self.starts_empty();
             return has_data.then(|| "the database's applied index is unknown".into());
         }
         let wal_term = log.committed.get(&index).map(|entry| entry.term);

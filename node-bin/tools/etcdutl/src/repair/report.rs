@@ -29,7 +29,7 @@ fn defects(base: &Base) -> Vec<String> {
     let defects = base
         .inspection
         .iter()
-        .flat_map(|inspection| &inspection.flaws);
+        .flat_map(|inspection| &inspection.defects);
     let defects = defects.map(ToString::to_string);
     defects
         .chain(base.verify_error.iter().map(ToString::to_string))
@@ -46,7 +46,7 @@ pub(crate) fn corruption_lines(evidence: &Evidence) -> Vec<String> {
     let file_findings = evidence.findings.iter().cloned();
     let wal_findings = evidence
         .log
-        .flaws
+        .defects
         .iter()
         .map(|(file, defect)| (file.clone(), defect.to_string()));
     let mut lines: Vec<String> = (file_findings.chain(wal_findings))
@@ -251,7 +251,7 @@ pub(crate) fn losses(evidence: &Evidence, best: &Candidate<'_>) -> Vec<String> {
         |(_, defect): &(_, Defect)| !matches!(defect, Defect::Hole(_) | Defect::Detached);
     if evidence.log.segments == 0
         || evidence.log.ends_with_gap
-        || evidence.log.flaws.iter().any(hides_entries)
+        || evidence.log.defects.iter().any(hides_entries)
     {
         lines.push("Any newer writes in the damaged or missing part of the WAL. Clients may have seen them succeed.".into());
     }

@@ -174,7 +174,7 @@ fn lossless_steps(options: &Repair, evidence: &Evidence, membership: &Membership
             None,
         ));
     }
-    if matches!(log.flaws[..], [(_, Defect::End(_))])
+    if matches!(log.defects[..], [(_, Defect::End(_))])
         && report::corruption_lines(evidence).len() == 1
     {
         steps.push(Step(

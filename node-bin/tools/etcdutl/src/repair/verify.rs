@@ -65,7 +65,7 @@ pub(super) fn check(
             return Err(VerifyError::AheadOfIndex { index, revision });
         }
         let is_gap = |(_, defect): &(_, Defect)| !matches!(defect, Defect::End(_));
-        if run.is_none_or(|run| run[0].index > 1) && log.flaws.iter().any(is_gap) {
+        if run.is_none_or(|run| run[0].index > 1) && log.defects.iter().any(is_gap) {
             return Err(VerifyError::WalCorrupt { index, revision });
         }
     }

@@ -70,17 +70,17 @@ impl fmt::Display for Announcement {
 
 /// What was found at a peer URL.
 #[derive(Clone, Debug)]
-pub(super) enum Answer {
+pub(super) enum Reply {
     /// There was no usable response, for this reason.
-    Silent(String),
+    Unreachable(String),
     Starting(Announcement),
     Running(RemoteCluster),
 }
 
-impl Answer {
+impl Reply {
     /// The ID that the running server lists for the member at `url`.
     pub(super) fn member_at(&self, url: &String) -> Option<MemberId> {
-        let Answer::Running(cluster) = self else {
+        let Reply::Running(cluster) = self else {
             return None;
         };
         let mut members = cluster.members.iter();
@@ -90,7 +90,7 @@ impl Answer {
     /// The ID of the peer, if it is of this cluster and announces this kind of start.
     pub(super) fn announces(&self, kind: StartKind, cluster: ClusterId) -> Option<MemberId> {
         match self {
-            Answer::Starting(start) if start.kind == kind && start.ids.cluster_id == cluster => {
+            Reply::Starting(start) if start.kind == kind && start.ids.cluster_id == cluster => {
                 Some(start.ids.node_id)
             }
             _ => None,
@@ -99,7 +99,7 @@ impl Answer {
 }
 
 /// The answers by peer URL.
-pub(super) type Answers = BTreeMap<String, Answer>;
+pub(super) type Replies = BTreeMap<String, Reply>;
 
 /// Why a member must not start.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -184,9 +184,9 @@ fn has_started(member: &Member) -> bool {
 }
 
 /// The running servers, with their URLs.
-fn running(answers: &Answers) -> impl Iterator<Item = (&String, &RemoteCluster)> {
-    answers.iter().filter_map(|(url, answer)| match answer {
-        Answer::Running(cluster) => Some((url, cluster)),
+fn running(replies: &Replies) -> impl Iterator<Item = (&String, &RemoteCluster)> {
+    replies.iter().filter_map(|(url, reply)| match reply {
+        Reply::Running(cluster) => Some((url, cluster)),
         _ => None,
     })
 }
@@ -195,12 +195,12 @@ fn running(answers: &Answers) -> impl Iterator<Item = (&String, &RemoteCluster)>
 pub(super) fn judge_first_start(
     Announcement { kind, ids }: Announcement,
     members: &[Member],
-    answers: &Answers,
+    replies: &Replies,
     is_overdue: bool,
 ) -> Result<FirstStart, Objection> {
     let (local, peers): (Vec<&Member>, Vec<_>) =
         members.iter().partition(|member| member.id == ids.node_id);
-    for (url, cluster) in running(answers).filter(|(_, cluster)| cluster.id == ids.cluster_id) {
+    for (url, cluster) in running(replies).filter(|(_, cluster)| cluster.id == ids.cluster_id) {
         if cluster.has_started(ids.node_id) {
             return Err(match kind {
                 StartKind::Restored => Objection::RestoredAlone(url.clone()),
@@ -218,45 +218,45 @@ pub(super) fn judge_first_start(
         has_started(member) && local_urls.any(|url| member.peer_urls.contains(url))
     };
     if let Some((url, cluster)) =
-        running(answers).find(|(_, cluster)| cluster.members.iter().any(has_run_here))
+        running(replies).find(|(_, cluster)| cluster.members.iter().any(has_run_here))
     {
         let wait = Wait::OtherCluster(url.clone(), cluster.id);
         return Ok(FirstStart::Wait(wait));
     }
-    let has_unlisted_data = |answer: &Answer| {
+    let has_unlisted_data = |reply: &Reply| {
         let kinds = [StartKind::Forced, StartKind::Replaying];
-        (kinds.iter()).any(|kind| answer.announces(*kind, ids.cluster_id).is_some())
+        (kinds.iter()).any(|kind| reply.announces(*kind, ids.cluster_id).is_some())
     };
-    if let Some((url, _)) = answers.iter().find(|(_, answer)| has_unlisted_data(answer)) {
+    if let Some((url, _)) = replies.iter().find(|(_, reply)| has_unlisted_data(reply)) {
         return Ok(FirstStart::Wait(Wait::Starting(url.clone())));
     }
-    let foreign_id = |answer: &Answer| {
-        match answer {
-            Answer::Silent(_) => None,
-            Answer::Starting(start) => Some(start.ids.cluster_id),
-            Answer::Running(cluster) => Some(cluster.id),
+    let foreign_id = |reply: &Reply| {
+        match reply {
+            Reply::Unreachable(_) => None,
+            Reply::Starting(start) => Some(start.ids.cluster_id),
+            Reply::Running(cluster) => Some(cluster.id),
         }
         .filter(|id| *id != ids.cluster_id)
     };
-    let error_at = |url: &String| match answers.get(url) {
+    let error_at = |url: &String| match replies.get(url) {
         None => Some((url.clone(), "no response yet".into())),
-        Some(Answer::Silent(error)) => Some((url.clone(), error.clone())),
+        Some(Reply::Unreachable(error)) => Some((url.clone(), error.clone())),
         // A server of another cluster knows nothing about this member.
-        Some(answer) => foreign_id(answer).map(|_| (url.clone(), String::new())),
+        Some(reply) => foreign_id(reply).map(|_| (url.clone(), String::new())),
     };
-    let silent: Vec<Vec<(String, String)>> = (peers.iter())
+    let unreachable: Vec<Vec<(String, String)>> = (peers.iter())
         .filter_map(|peer| peer.peer_urls.iter().map(error_at).collect())
         .collect();
-    let has_majority = 2 * silent.len() < members.len();
-    Ok(if silent.is_empty() || (has_majority && is_overdue) {
+    let has_majority = 2 * unreachable.len() < members.len();
+    Ok(if unreachable.is_empty() || (has_majority && is_overdue) {
         FirstStart::Proceed
-    } else if let Some((url, id)) = answers
+    } else if let Some((url, id)) = replies
         .iter()
-        .find_map(|(url, answer)| Some((url, foreign_id(answer)?)))
+        .find_map(|(url, reply)| Some((url, foreign_id(reply)?)))
     {
         FirstStart::Wait(Wait::Mismatch(url.clone(), id, ids.cluster_id))
     } else {
-        FirstStart::Wait(Wait::Majority(silent.into_iter().flatten().collect()))
+        FirstStart::Wait(Wait::Majority(unreachable.into_iter().flatten().collect()))
     })
 }
 
@@ -272,24 +272,24 @@ pub enum Takeover {
 pub(super) fn judge_takeover(
     ids: Metadata,
     members: &[Member],
-    answers: &Answers,
+    replies: &Replies,
 ) -> Result<Takeover, Objection> {
     let local = members.iter().find(|member| member.id == ids.node_id);
-    let forced = |answer: &Answer| answer.announces(StartKind::Forced, ids.cluster_id);
-    let with_data: BTreeMap<_, _> = running(answers)
+    let forced = |reply: &Reply| reply.announces(StartKind::Forced, ids.cluster_id);
+    let with_data: BTreeMap<_, _> = running(replies)
         .filter(|(_, cluster)| cluster.id == ids.cluster_id)
         .filter(|(_, cluster)| cluster.members.iter().any(has_started))
         .collect();
-    let answer_of = |member: &Member| member.peer_urls.iter().find_map(|url| with_data.get(url));
+    let reply_of = |member: &Member| member.peer_urls.iter().find_map(|url| with_data.get(url));
     // A cluster that was bootstrapped again on wiped disks has the same IDs, but has never seen this member start.
     let supports = |voter: &&Member| {
-        let answer = answer_of(voter).filter(|cluster| cluster.has_started(ids.node_id));
-        voter.id == ids.node_id || answer.is_some()
+        let reply = reply_of(voter).filter(|cluster| cluster.has_started(ids.node_id));
+        voter.id == ids.node_id || reply.is_some()
     };
     let voters = || members.iter().filter(|member| !member.is_learner);
     let has_quorum = 2 * voters().filter(supports).count() > voters().count();
     // If the member itself answers, this is a copy of its data, which must not join under its ID.
-    let is_running_elsewhere = local.and_then(answer_of).is_some();
+    let is_running_elsewhere = local.and_then(reply_of).is_some();
     // A sole voter is always a quorum, so it counts as one only if a learner still follows it.
     let is_needed = members
         .iter()
@@ -298,16 +298,16 @@ pub(super) fn judge_takeover(
     if has_quorum && is_needed && !is_running_elsewhere {
         return Ok(Takeover::QuorumExists);
     }
-    let is_rival = |answer: &Answer| forced(answer).is_some_and(|id| id != ids.node_id);
-    if let Some((url, _)) = answers.iter().find(|(_, answer)| is_rival(answer)) {
+    let is_rival = |reply: &Reply| forced(reply).is_some_and(|id| id != ids.node_id);
+    if let Some((url, _)) = replies.iter().find(|(_, reply)| is_rival(reply)) {
         return Err(Objection::PeerForced(url.clone()));
     }
-    let is_replaying = |answer: &Answer| {
-        answer
+    let is_replaying = |reply: &Reply| {
+        reply
             .announces(StartKind::Replaying, ids.cluster_id)
             .is_some()
     };
-    let replaying = answers.iter().filter(|(_, answer)| is_replaying(answer));
+    let replaying = replies.iter().filter(|(_, reply)| is_replaying(reply));
     let is_recreated = |cluster: &RemoteCluster| {
         let mut members = cluster.members.iter();
         members.any(|member| member.id == ids.node_id && !has_started(member))

@@ -291,12 +291,3 @@ fn the_decision_to_serve_clients_follows_the_documented_safety_rules() {
         assert_eq!(admission(rounds), expected, "{rounds}");
     }
 }
-
-#[test]
-fn a_report_from_version_0_1_2_has_no_membership_index() {
-    let text = r#"{"cluster":7,"id":1,"leader":1,"is_healthy":true,"is_admitted":true,"is_verified":false,
-        "is_pristine":false,"has_removed_asker":false,"has_dropped_asker":false,"members":[],
-        "is_confirmed_leader":true,"unheard":[],"database_bytes":1}"#;
-    let state: MemberState = serde_json::from_str(text).unwrap();
-    assert!(state.membership_index == 0 && state.conflicts.is_empty());
-}

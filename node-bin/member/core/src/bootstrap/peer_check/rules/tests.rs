@@ -29,30 +29,30 @@ fn members(states: &str) -> Vec<Member> {
 
 /// Each word is the answer of a member, starting with this one: `.` for none, the kind of a start, or a list of
 /// members, which `*` places in another cluster.
-fn answers(words: &str) -> Answers {
-    let answer = |(id, word): (usize, &str)| {
-        let answer = match Announcement::parse(&format!("{word} 7 {id}")) {
-            Some(announcement) => Answer::Starting(announcement),
-            None if word == "." => Answer::Silent("refused".into()),
-            None => Answer::Running(RemoteCluster {
+fn replies(words: &str) -> Replies {
+    let reply = |(id, word): (usize, &str)| {
+        let reply = match Announcement::parse(&format!("{word} 7 {id}")) {
+            Some(announcement) => Reply::Starting(announcement),
+            None if word == "." => Reply::Unreachable("refused".into()),
+            None => Reply::Running(RemoteCluster {
                 id: ClusterId(if word.starts_with('*') { 8 } else { 7 }),
                 members: members(word.trim_start_matches('*')),
             }),
         };
-        (url(id), answer)
+        (url(id), reply)
     };
-    words.split(' ').enumerate().map(answer).collect()
+    words.split(' ').enumerate().map(reply).collect()
 }
 
 fn first_start(words: &str, is_overdue: bool) -> Result<FirstStart, Objection> {
     let kind = StartKind::Empty;
     let initial = members(&"u".repeat(words.split(' ').count()));
     let announcement = Announcement { kind, ids: IDS };
-    judge_first_start(announcement, &initial, &answers(words), is_overdue)
+    judge_first_start(announcement, &initial, &replies(words), is_overdue)
 }
 
 fn takeover(stored: &str, words: &str) -> Result<Takeover, Objection> {
-    judge_takeover(IDS, &members(stored), &answers(words))
+    judge_takeover(IDS, &members(stored), &replies(words))
 }
 
 #[test]
