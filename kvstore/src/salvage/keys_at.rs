@@ -32,6 +32,8 @@ pub struct KeysAt {
     hash: Option<KeyValueHash>,
     /// A hash of each current key-value record that has not changed since that revision.
     records: HashSet<u64>,
+    /// Whether one of these records was written in that very revision.
+    pub has_last_write: bool,
 }
 
 impl KeysAt {
@@ -49,16 +51,22 @@ impl KeysAt {
             ..RangeRequest::default()
         };
         let mut records = HashSet::new();
+        let mut has_last_write = false;
         loop {
             let page = reader.range_page_within(&request, PAGE_BYTES)?.kvs;
             let Some(last) = page.last() else {
-                return Ok(KeysAt { hash, records });
+                return Ok(KeysAt {
+                    hash,
+                    records,
+                    has_last_write,
+                });
             };
             request.key = [&last.key[..], &[0]].concat().into();
             for record in page.iter().filter(|kv| kv.mod_revision <= revision) {
                 let mut hasher = DefaultHasher::new();
                 hasher.write(&record.encode_to_vec());
                 records.insert(hasher.finish());
+                has_last_write |= record.mod_revision == revision;
             }
         }
     }

@@ -16,7 +16,7 @@ pub fn list(text: &str) -> impl Iterator<Item = &str> {
 /// Parses a size into bytes, rounding down. `k`, `M`, `G` and `T` are powers of 1000, and `Ki` to `Ti` are powers
 /// of 1024. Units are case-insensitive, may end in `B`, and may be preceded by spaces.
 pub(crate) fn size(text: &str) -> Option<u64> {
-    let text = text.trim();
+    let text = text.replace(char::is_whitespace, " ");
     // `1.000` means one thousand in many locales, and the parser saturates on overflow.
     let has_prefix = text.contains(|letter: char| letter.is_alphabetic() && !"bB".contains(letter));
     let bytes = text.parse::<ByteSize>().ok()?.as_u64();

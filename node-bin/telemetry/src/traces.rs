@@ -11,11 +11,7 @@ mod exporter;
 mod retry;
 mod steps;
 
-use std::{
-    net::SocketAddr,
-    sync::Arc,
-    time::{Instant, SystemTime, UNIX_EPOCH},
-};
+use std::{net::SocketAddr, sync::Arc, time::Instant};
 
 use http::HeaderMap;
 use node_config::{MAX_SAMPLING_RATE, TracingConfig};
@@ -218,9 +214,8 @@ struct Clock {
 
 impl Clock {
     fn start() -> Clock {
-        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
         Clock {
-            start_nanos: since_epoch.map_or(0, |since_epoch| since_epoch.as_nanos() as u64),
+            start_nanos: node_go::clock::unix_time().as_nanos() as u64,
             started_at: Instant::now(),
         }
     }

@@ -150,7 +150,7 @@ fn copies_of_another_cluster_are_left_out_and_contradicting_ones_are_refused() {
         member.etcdctl(&format!("snapshot save {}", snapshot.display()));
     }
     let error = recover(&own, &[&fork]).unwrap_err();
-    assert!(error.contains("do not share one history"), "{error}");
+    assert!(error.contains("may not share one history"), "{error}");
     assert!(!own.join("member/snap/recovered").exists());
     let report = recover(&own, &[&stranger, &snapshot]).unwrap();
     assert_eq!(report.matches("left out: another cluster").count(), 2);
@@ -277,9 +277,20 @@ fn a_snapshot_from_before_a_restore_does_not_replace_the_only_survivor() {
     for index in 0..3 {
         crate::peer_check::restore(&cluster, index, &early);
     }
-    cluster.start()[0].put("new", "").unwrap();
-    let error = recover(&cluster.default_data_dir(0), &[&late]).unwrap_err();
+    let mut members = cluster.start();
+    members[0].put("new", "").unwrap();
+    members.remove(0).terminate();
+    let survivor = cluster.default_data_dir(0);
+    let error = recover(&survivor, &[&late]).unwrap_err();
     assert!(error.contains("may lie between"), "{error}");
+
+    // A compacted snapshot from after the restore is accepted.
+    (0..20).for_each(|_| eventually("put", || members[0].put("newer", "").is_ok()));
+    members[0].call(request::physical_compaction(20)).unwrap();
+    members[0].etcdctl(&format!("snapshot save {}", late.display()));
+    drop(members);
+    recover(&survivor, &[&late]).unwrap();
+    assert_eq!(keys(&cluster.restart(0)), ["new", "newer"]);
 }
 
 #[test]

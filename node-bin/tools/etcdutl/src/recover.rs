@@ -65,7 +65,7 @@ pub(crate) enum RecoverError {
     )]
     Superseded(String),
     #[error(
-        "{chosen} and {other} do not share one history: {reason}. Leave out the one that you do not want. If that is \
+        "{chosen} and {other} may not share one history: {reason}. Leave out the one that you do not want. If that is \
          the data directory, use `etcdutl snapshot restore` instead; `etcdutl repair --output` exports a directory"
     )]
     Diverged {
@@ -75,7 +75,8 @@ pub(crate) enum RecoverError {
     },
     #[error(
         "{0} is damaged or lacks its WAL, and may have writes that no intact copy has. If its WAL is elsewhere, pass \
-         DATA_DIR:WAL_DIR. Otherwise, add --salvage to accept data that may be incomplete"
+         DATA_DIR:WAL_DIR, and if it is compressed, decompress it. Otherwise, add --salvage to accept data that may be \
+         incomplete"
     )]
     NeedsSalvage(String),
     #[error("no copy has readable data; restore a backup")]

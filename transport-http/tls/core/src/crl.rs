@@ -58,8 +58,8 @@ impl RevokedSerials {
                 },
             );
         }
-        // The PEM parser would skip a DER list like a comment.
-        if may_contain_der(file) {
+        // The PEM parser would skip a list in DER or UTF-16 like a comment.
+        if may_contain_der(file) || file.contains(&0) {
             return Err(ParseError::MixedCrls);
         }
         let mut revoked = RevokedSerials::default();
@@ -199,7 +199,12 @@ mod tests {
         let second = list(&[2]).pem().unwrap();
         let der = &first.der()[..];
         let pem = second.as_bytes();
-        for file in [[der, pem].concat(), [pem, der].concat()] {
+        let utf16: Vec<u8> = second.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for file in [
+            [der, pem].concat(),
+            [pem, der].concat(),
+            [pem, &utf16].concat(),
+        ] {
             assert_eq!(RevokedSerials::parse(&file), Err(ParseError::MixedCrls));
         }
     }

@@ -33,7 +33,9 @@ pub(super) enum ParseError {
         "the file contains no complete CRL in DER or PEM format; PEM must be UTF-8, not UTF-16"
     )]
     NoCrl,
-    #[error("the file mixes DER and PEM; convert all CRLs to one format with `openssl crl`")]
+    #[error(
+        "the file mixes PEM with DER or UTF-16; convert all CRLs to one format with `openssl crl`"
+    )]
     MixedCrls,
 }
 

@@ -53,8 +53,6 @@ mod syntax;
 mod validity;
 mod verify;
 
-// Hidden because this module exposes a type from a dependency.
-// For the server and its tools only.
 pub use self::validity::ValidityPeriod;
 pub use self::{
     connection::{SecureConnection, TlsAcceptor, TlsConnector},

@@ -37,7 +37,10 @@ pub(super) async fn read_password(path: &Path) -> Result<Bytes, String> {
     let (text, _, false) = encoding_rs::UTF_8.decode(&bytes) else {
         return Err(unusable("the file is not UTF-8 text"));
     };
-    let password = text.trim_end_matches(['\r', '\n']);
+    // Some tools add a second byte order mark, which must not become part of the password.
+    let password = text
+        .trim_start_matches('\u{feff}')
+        .trim_end_matches(['\r', '\n']);
     if !(1..=MAX_PASSWORD_BYTES).contains(&password.len()) || password.contains(['\n', '\0']) {
         return Err(unusable("the file must contain one line of 1 to 72 bytes"));
     }

@@ -327,7 +327,10 @@ fn check_is_earlier(
         return Ok(Kinship::Proven);
     }
     let keys = |reader| KeysAt::read(reader, old_revision).map_err(|error| error.to_string());
-    match keys(&old)?.compare(&keys(&new)?) {
+    let new_keys = keys(&new)?;
+    let may_be_abandoned =
+        other.source.evidence.was_restored && !evidence.was_restored && !new_keys.has_last_write;
+    match keys(&old)?.compare(&new_keys) {
         KeyAgreement::Differ => Err(format!("their keys differ at revision {old_revision}")),
         // Only a restore gives a store more revisions than entries.
         KeyAgreement::SameUnchanged(_) if old_revision > old_index && new_revision <= new_index => {
@@ -336,13 +339,9 @@ fn check_is_earlier(
             ))
         }
         // The chosen copy may be from the history that the restore has abandoned.
-        KeyAgreement::SameUnchanged(_)
-            if other.source.evidence.was_restored && !evidence.was_restored =>
-        {
-            Err(format!(
-                "the one that was restored from a snapshot has no revision in common with the other, {INTERRUPTED}"
-            ))
-        }
+        KeyAgreement::SameUnchanged(_) if may_be_abandoned => Err(format!(
+            "the latter was restored from a snapshot, and the former shows no trace of its last write, {INTERRUPTED}"
+        )),
         KeyAgreement::SameUnchanged(_) => Ok(Kinship::Possible),
         KeyAgreement::Same => Ok(Kinship::Proven),
     }

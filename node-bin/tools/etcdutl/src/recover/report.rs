@@ -110,9 +110,8 @@ pub(super) fn next_steps(outcome: &Outcome<'_>, staged: &Path) -> String {
     ];
     let local = &outcome.local;
     let mut others = Vec::from_iter(outcome.choice.membership.members());
-    // The flags need a name, which a member has only once it has started.
-    others.retain(|member| member.id != local.id && !member.name.is_empty());
-    others.sort_by_key(|member| &member.name);
+    others.retain(|member| member.id != local.id);
+    others.sort_by_key(|member| (member.name.is_empty(), &member.name));
     if !others.is_empty() {
         lines.extend([
             "2. Keep every other member off until you have moved its data directory and any WAL directory aside.",
@@ -123,9 +122,13 @@ pub(super) fn next_steps(outcome: &Outcome<'_>, staged: &Path) -> String {
     let endpoints = for_shell(&local.client_urls.join(","));
     let mut cluster = initial_cluster_entries(local);
     for member in others {
-        cluster.extend(initial_cluster_entries(member));
-        let name = for_shell(&name(member));
         let urls = for_shell(&member.peer_urls.join(","));
+        if member.name.is_empty() {
+            lines.push(format!("     The member at {urls} has never started, so its name is unknown. Add it as you did before."));
+            continue;
+        }
+        cluster.extend(initial_cluster_entries(member));
+        let name = for_shell(&member.name);
         let learner = if member.is_learner { " --learner" } else { "" };
         lines.push(format!(
             "     etcdctl --endpoints={endpoints} member add {name} --peer-urls={urls}{learner}"

@@ -290,11 +290,8 @@ pub(super) fn judge_takeover(
     let has_quorum = 2 * voters().filter(supports).count() > voters().count();
     // If the member itself answers, this is a copy of its data, which must not join under its ID.
     let is_running_elsewhere = local.and_then(reply_of).is_some();
-    // A sole voter is always a quorum, so it counts as one only if a learner still follows it.
-    let is_needed = members
-        .iter()
-        .filter(supports)
-        .any(|member| member.id != ids.node_id);
+    // A sole voter is always a quorum, but a running learner may be ahead of it.
+    let is_needed = voters().any(|voter| voter.id != ids.node_id);
     if has_quorum && is_needed && !is_running_elsewhere {
         return Ok(Takeover::QuorumExists);
     }

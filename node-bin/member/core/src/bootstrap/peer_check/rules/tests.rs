@@ -99,7 +99,7 @@ fn a_takeover_yields_to_a_quorum_and_is_refused_next_to_any_other_peer_with_data
         ("sss", "forced sss .", Ok(Takeover::QuorumExists)),
         ("lss", "forced lss lss", Ok(Takeover::QuorumExists)),
         ("lss", "forced lss .", refused(1)),
-        ("sl", "forced sl", Ok(Takeover::QuorumExists)),
+        ("sl", "forced sl", refused(1)),
         ("sl", "forced .", Ok(Takeover::Proceed)),
         ("sssss", "forced sssss . . .", refused(1)),
         ("sss", "forced -s- .", refused(1)),
