@@ -14,11 +14,11 @@ const SOURCES: &str = "README.md node-bin/README.md node-bin/examples node-bin/c
 pub fn check() -> Result<()> {
     let git = |args: &str| workspace::output_of(&mut workspace::command(&format!("git {args}")));
     let dir = workspace::target_subdir("released")?;
-    let libraries = library_args()?;
+    workspace::write(&dir.join("libraries"), library_args()?.join("\n"))?;
     let run = |tool: &str, file: &Path| {
         let mut command = workspace::command(&format!("{tool} --edition 2024 --cap-lints allow"));
         command.env("CARGO_MANIFEST_DIR", &dir);
-        workspace::run(command.arg(file).args(&libraries).current_dir(&dir))
+        workspace::run(command.arg(file).arg("@libraries").current_dir(&dir))
     };
     let mut modules = String::new();
     for found in git(&format!(
@@ -53,8 +53,11 @@ pub fn check() -> Result<()> {
 fn library_args() -> Result<Vec<String>> {
     let build = "build --profile test --workspace --all-features --lib --tests";
     let mut artifacts = workspace::artifacts(&mut workspace::cargo(build))?;
-    // Of several versions, the last one is used.
-    artifacts.sort_by_key(|artifact| artifact["package_id"].to_string());
+    // The last build of a library is used. Build scripts have their own, with fewer features.
+    artifacts.sort_by_key(|artifact| {
+        let features = artifact["features"].as_array().map(Vec::len);
+        (artifact["package_id"].to_string(), features)
+    });
     let mut args = Vec::new();
     let mut libraries = BTreeMap::new();
     for artifact in &artifacts {
