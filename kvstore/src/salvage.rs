@@ -224,7 +224,7 @@ impl Inspection {
             stored: Stored::new(position, membership, history.last.main > FIRST_REVISION),
             revision: history.last.main.max(compacted),
             last_put: history.last_put,
-            defects: defects,
+            defects,
         }
     }
 

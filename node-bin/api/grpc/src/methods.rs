@@ -241,7 +241,7 @@ impl<B: ServerBackend> Services<B> {
         };
         if !account.may_respond() && method.properties.traffic != Traffic::Urgent {
             let capacity_result = Box::pin(account.wait_for_capacity()).await;
-            capacity_result.map_err(|error| record_error(error))?;
+            capacity_result.map_err(&record_error)?;
         }
         // These variables hold the request's memory permit until the RPC completes.
         let (_source, _permit);

@@ -65,10 +65,7 @@ pub(super) async fn ensure_auth_enabled(member: &RunningMember, path: &Path) -> 
         return Err("waiting for the leader to enable authentication".into());
     }
     // The read waits until the steps of other members have been applied.
-    member
-        .wait_linearizable()
-        .await
-        .map_err(|error| format_error(error))?;
+    member.wait_linearizable().await.map_err(format_error)?;
     if is_done() {
         return Ok(());
     }

@@ -44,6 +44,12 @@ pub const ALL: &[KnownDifference] = &[
         reason: "a stop fails a waiting lock request immediately; a reset would claim that it had no effect",
     },
     KnownDifference {
+        label_patterns: &["HTTP/1", "Lock/Lock, graceful stop"],
+        ignored_lines: &["status: 499", "status: 503"],
+        required_line: "status: 503",
+        reason: "a stop fails a waiting lock request as unavailable; under load, etcd may report it as canceled",
+    },
+    KnownDifference {
         label_patterns: &["gRPC", "graceful stop"],
         ignored_lines: &["RST_STREAM REFUSED_STREAM"],
         required_line: "",
