@@ -44,12 +44,6 @@ pub const ALL: &[KnownDifference] = &[
         reason: "a stop fails a waiting lock request immediately; a reset would claim that it had no effect",
     },
     KnownDifference {
-        label_patterns: &["HTTP/1", "Lock/Lock, graceful stop"],
-        ignored_lines: &["status: 499", "status: 503"],
-        required_line: "status: 503",
-        reason: "a stop fails a waiting lock request as unavailable; under load, etcd may report it as canceled",
-    },
-    KnownDifference {
         label_patterns: &["gRPC", "graceful stop"],
         ignored_lines: &["RST_STREAM REFUSED_STREAM"],
         required_line: "",
@@ -91,6 +85,12 @@ pub const ALL: &[KnownDifference] = &[
 pub fn explain(label: &str, expected: &Transcript, actual: &Transcript) -> Option<Vec<usize>> {
     let mut expected = expected.clone();
     let mut actual = actual.clone();
+    // etcd reports this request as either canceled or unavailable, so it cannot be listed as a difference that must occur.
+    let is_lock_at_stop = label.contains("HTTP/1") && label.contains("Lock/Lock, graceful stop");
+    if is_lock_at_stop && actual.without(&["status: 503"]) != actual {
+        expected = expected.without(&["status: 499", "status: 503"]);
+        actual = actual.without(&["status: 503"]);
+    }
     let mut matched_indexes = Vec::new();
     for (index, difference) in ALL.iter().enumerate() {
         let applies = difference
