@@ -1,4 +1,4 @@
-//! `cargo xtask released`: checks that programs which follow the documentation of the last release still work.
+//! `cargo xtask released`: checks that programs that follow the documentation of the last release still work.
 //!
 //! The release's doc tests are run, and its examples are compiled, with the libraries of the current test build.
 
@@ -53,7 +53,7 @@ pub fn check() -> Result<()> {
 fn library_args() -> Result<Vec<String>> {
     let build = "build --profile test --workspace --all-features --lib --tests";
     let mut artifacts = workspace::artifacts(&mut workspace::cargo(build))?;
-    // The last build of a library is used. Build scripts have their own, with fewer features.
+    // A library that build scripts use is built twice. Sort the build with more features last, so that it is chosen.
     artifacts.sort_by_key(|artifact| {
         let features = artifact["features"].as_array().map(Vec::len);
         (artifact["package_id"].to_string(), features)

@@ -49,8 +49,8 @@ impl Epoch {
         let rounded = known - known % REVISION_GAP;
         let seconds = seconds_since_origin(now).saturating_sub(self.0) as i64;
         let by_clock = seconds.saturating_mul(REVISIONS_PER_SECOND);
-        // A restore resets the epoch, so its revision may include an earlier reading of the clock, and be ahead of it by
-        // the gap of that recovery. Adding that lead keeps the result rising with the clock.
+        // A restore resets the epoch, so the known revision may come from an earlier recovery, and exceed the clock-based
+        // value by that recovery's margin. Add the margin to the clock-based value, so that the result still grows over time.
         let base = if self == Epoch::default() {
             rounded.max(by_clock.saturating_add(rounded.min(2 * REVISION_GAP)))
         } else {

@@ -32,7 +32,7 @@ pub struct KeysAt {
     hash: Option<KeyValueHash>,
     /// A hash of each current key-value record that has not changed since that revision.
     records: HashSet<u64>,
-    /// Whether one of these records was written in that very revision.
+    /// Whether one of these records was last modified at exactly that revision.
     pub has_last_write: bool,
 }
 

@@ -50,7 +50,7 @@ pub struct SalvagedLog {
     pub snapshots: Vec<WalSnapshot>,
     /// The problems found, each with its path.
     pub defects: Vec<(PathBuf, Defect)>,
-    /// Whether no entry follows the last missing records, so that those may have been the newest entries.
+    /// Whether the last gap in the log is followed by no entry, in which case the newest entries may be lost.
     pub ends_with_gap: bool,
 }
 

@@ -196,9 +196,9 @@ impl ListFile {
             }
         };
         let bytes = read.map_err(|error| self.unusable_message(error))?;
-        // Invalid bytes do no harm in a comment, and are rejected in an entry.
+        // Invalid bytes are ignored in comments, but rejected in entries.
         let (text, ..) = encoding_rs::UTF_8.decode(&bytes);
-        // After a crash, zeros can stand for the rest of the file.
+        // After a crash, the end of the file may be filled with NUL bytes.
         if text.contains('\0') {
             return Err(self.unusable_message("the file is not UTF-8 text"));
         }

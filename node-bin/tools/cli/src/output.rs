@@ -32,7 +32,7 @@ pub fn rows(headings: &str, rows: &[Vec<String>], is_table: bool) -> String {
     table
         .with(Alignment::right())
         .modify(Rows::first(), Alignment::center());
-    // etcd's tools close an empty table with a second rule.
+    // etcd's tools print a second horizontal line below the header of an empty table.
     let text = table.to_string();
     let closing_rule = text.lines().next().filter(|_| rows.is_empty());
     text.lines()

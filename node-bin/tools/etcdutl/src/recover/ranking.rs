@@ -340,7 +340,7 @@ fn check_is_earlier(
         }
         // The chosen copy may be from the history that the restore has abandoned.
         KeyAgreement::SameUnchanged(_) if may_be_abandoned => Err(format!(
-            "the latter was restored from a snapshot, and the former shows no trace of its last write, {INTERRUPTED}"
+            "the latter was restored from a snapshot, and the former does not contain its last write, {INTERRUPTED}"
         )),
         KeyAgreement::SameUnchanged(_) => Ok(Kinship::Possible),
         KeyAgreement::Same => Ok(Kinship::Proven),

@@ -80,19 +80,21 @@ pub const ALL: &[KnownDifference] = &[
     },
 ];
 
+/// Differences that occur only in some runs, because etcd's response varies. Unlike those in [`ALL`], they may be absent.
+const INTERMITTENT: &[KnownDifference] = &[KnownDifference {
+    label_patterns: &["HTTP/1", "Lock/Lock, graceful stop"],
+    ignored_lines: &["status: 499", "status: 503"],
+    required_line: "status: 503",
+    reason: "a shutdown fails a waiting lock request as unavailable; etcd sometimes reports it as canceled",
+}];
+
 /// Returns the indexes of the known differences that account for how two transcripts differ, or `None` if a difference
 /// is unexplained.
 pub fn explain(label: &str, expected: &Transcript, actual: &Transcript) -> Option<Vec<usize>> {
     let mut expected = expected.clone();
     let mut actual = actual.clone();
-    // etcd reports this request as either canceled or unavailable, so it cannot be listed as a difference that must occur.
-    let is_lock_at_stop = label.contains("HTTP/1") && label.contains("Lock/Lock, graceful stop");
-    if is_lock_at_stop && actual.without(&["status: 503"]) != actual {
-        expected = expected.without(&["status: 499", "status: 503"]);
-        actual = actual.without(&["status: 503"]);
-    }
     let mut matched_indexes = Vec::new();
-    for (index, difference) in ALL.iter().enumerate() {
+    for (index, difference) in ALL.iter().chain(INTERMITTENT).enumerate() {
         let applies = difference
             .label_patterns
             .iter()
@@ -119,6 +121,11 @@ mod tests {
         let etcd = transcript(&["GOAWAY NO_ERROR"]);
         let reset = transcript(&["RST_STREAM REFUSED_STREAM", "GOAWAY NO_ERROR"]);
         let trailers = transcript(&["HEADERS [grpc-status: 0]", "GOAWAY NO_ERROR"]);
+        let lock_label = "HTTP/1 without TLS: Lock/Lock, graceful stop";
+        let [canceled, unavailable] =
+            ["status: 499", "status: 503"].map(|line| transcript(&[line]));
+        assert!(explain(lock_label, &canceled, &unavailable).is_some());
+        assert_eq!(explain(lock_label, &unavailable, &canceled), None);
         let stop_label = "gRPC with TLS: Watch/Watch, graceful stop";
         assert_eq!(explain(stop_label, &etcd, &etcd), Some(Vec::new()));
         assert_eq!(
