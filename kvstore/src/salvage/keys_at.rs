@@ -8,7 +8,10 @@ use std::{
 use prost::Message;
 
 use crate::{
-    error::ApplyError, mvcc::KeyValueHash, pb::etcdserverpb::RangeRequest, reader::Reader,
+    error::ApplyError,
+    mvcc::KeyValueHash,
+    pb::{etcdserverpb::RangeRequest, mvccpb::KeyValue},
+    reader::Reader,
 };
 
 /// Approximate number of bytes of keys and values that are read at a time.
@@ -32,8 +35,8 @@ pub struct KeysAt {
     hash: Option<KeyValueHash>,
     /// A hash of each current key-value record that has not changed since that revision.
     records: HashSet<u64>,
-    /// Whether one of these records was last modified at exactly that revision.
-    pub has_last_write: bool,
+    /// The most recent record that is known of that revision.
+    pub newest: Option<KeyValue>,
 }
 
 impl KeysAt {
@@ -51,14 +54,14 @@ impl KeysAt {
             ..RangeRequest::default()
         };
         let mut records = HashSet::new();
-        let mut has_last_write = false;
+        let mut newest = None::<KeyValue>;
         loop {
             let page = reader.range_page_within(&request, PAGE_BYTES)?.kvs;
             let Some(last) = page.last() else {
                 return Ok(KeysAt {
                     hash,
                     records,
-                    has_last_write,
+                    newest,
                 });
             };
             request.key = [&last.key[..], &[0]].concat().into();
@@ -66,7 +69,12 @@ impl KeysAt {
                 let mut hasher = DefaultHasher::new();
                 hasher.write(&record.encode_to_vec());
                 records.insert(hasher.finish());
-                has_last_write |= record.mod_revision == revision;
+                if newest
+                    .as_ref()
+                    .is_none_or(|newest| newest.mod_revision < record.mod_revision)
+                {
+                    newest = Some(record.clone());
+                }
             }
         }
     }

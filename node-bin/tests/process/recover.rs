@@ -267,20 +267,30 @@ fn a_snapshot_from_before_a_restore_does_not_replace_a_majority_of_directories()
 fn a_snapshot_from_before_a_restore_does_not_replace_the_only_survivor() {
     let cluster = Cluster::new(3, &[]);
     let dir = tempfile::tempdir().unwrap();
-    let [early, late] = ["early", "late"].map(|name| dir.path().join(name));
+    let [early, uncompacted, late] =
+        ["early", "uncompacted", "late"].map(|name| dir.path().join(name));
     let members = cluster.start();
+    members[0].put("common", "").unwrap();
     members[0].etcdctl(&format!("snapshot save {}", early.display()));
     (0..20).for_each(|_| drop(members[0].put("abandoned", "").unwrap()));
+    members[0].etcdctl(&format!("snapshot save {}", uncompacted.display()));
     members[0].call(request::physical_compaction(20)).unwrap();
     members[0].etcdctl(&format!("snapshot save {}", late.display()));
     drop(members);
     for index in 0..3 {
         crate::peer_check::restore(&cluster, index, &early);
     }
+    // This write leaves the revision where both histories agree.
+    cluster.start()[0].etcdctl("role add new");
+    let survivor = cluster.default_data_dir(0);
+    for abandoned in [&uncompacted, &late] {
+        let error = recover(&survivor, &[abandoned]).unwrap_err();
+        assert!(error.contains("may lie between"), "{error}");
+    }
+
     let mut members = cluster.start();
     members[0].put("new", "").unwrap();
     members.remove(0).terminate();
-    let survivor = cluster.default_data_dir(0);
     let error = recover(&survivor, &[&late]).unwrap_err();
     assert!(error.contains("may lie between"), "{error}");
 
@@ -290,7 +300,7 @@ fn a_snapshot_from_before_a_restore_does_not_replace_the_only_survivor() {
     members[0].etcdctl(&format!("snapshot save {}", late.display()));
     drop(members);
     recover(&survivor, &[&late]).unwrap();
-    assert_eq!(keys(&cluster.restart(0)), ["new", "newer"]);
+    assert_eq!(keys(&cluster.restart(0)), ["common", "new", "newer"]);
 }
 
 #[test]

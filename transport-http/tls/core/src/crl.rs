@@ -83,7 +83,10 @@ impl RevokedSerials {
             self.add_list(lists.read(SEQUENCE)?)?;
             lists.0 = lists.0.trim_ascii_start();
             if !lists.peek_tag_is(SEQUENCE) {
-                let has_pem = String::from_utf8_lossy(lists.0).contains(PEM_BEGIN);
+                // Without its zero bytes, PEM in UTF-16 is found too.
+                let has_pem = String::from_utf8_lossy(lists.0)
+                    .replace('\0', "")
+                    .contains(PEM_BEGIN);
                 return (!has_pem && !may_contain_der(lists.0)).then_some(());
             }
         }
@@ -207,6 +210,7 @@ mod tests {
         ] {
             assert_eq!(RevokedSerials::parse(&file), Err(ParseError::MixedCrls));
         }
+        assert!(RevokedSerials::parse(&[der, &utf16].concat()).is_err());
     }
 
     #[test]

@@ -8,8 +8,13 @@ use std::collections::BTreeSet;
 use kvstore::{
     membership::Membership,
     offline::Epoch,
+    pb::{
+        etcdserverpb::{InternalRaftRequest, request_op::Request},
+        mvccpb::KeyValue,
+    },
     salvage::{KeyAgreement, KeysAt},
 };
+use prost::Message;
 use transport_core::raftpb::Entry;
 
 use super::{
@@ -328,8 +333,12 @@ fn check_is_earlier(
     }
     let keys = |reader| KeysAt::read(reader, old_revision).map_err(|error| error.to_string());
     let new_keys = keys(&new)?;
-    let may_be_abandoned =
-        other.source.evidence.was_restored && !evidence.was_restored && !new_keys.has_last_write;
+    // Up to the revision that was restored, the abandoned history agrees with the new one. Only a later write is proof.
+    let other_evidence = &other.source.evidence;
+    let is_written_since = |record: &KeyValue| has_committed_put(other_evidence, record);
+    let may_be_abandoned = other_evidence.was_restored
+        && !evidence.was_restored
+        && !new_keys.newest.as_ref().is_some_and(is_written_since);
     match keys(&old)?.compare(&new_keys) {
         KeyAgreement::Differ => Err(format!("their keys differ at revision {old_revision}")),
         // Only a restore gives a store more revisions than entries.
@@ -338,13 +347,33 @@ fn check_is_earlier(
                 "only the one with the lower term is known to come from a snapshot, {INTERRUPTED}"
             ))
         }
-        // The chosen copy may be from the history that the restore has abandoned.
-        KeyAgreement::SameUnchanged(_) if may_be_abandoned => Err(format!(
-            "the latter was restored from a snapshot, and the former does not contain its last write, {INTERRUPTED}"
+        _ if may_be_abandoned => Err(format!(
+            "the latter was restored from a snapshot, and the former shows none of its later writes, {INTERRUPTED}"
         )),
         KeyAgreement::SameUnchanged(_) => Ok(Kinship::Possible),
         KeyAgreement::Same => Ok(Kinship::Proven),
     }
+}
+
+/// Returns whether a committed entry of the log puts this record's key and value.
+fn has_committed_put(evidence: &Evidence, record: &KeyValue) -> bool {
+    fn puts(request: &Request, record: &KeyValue) -> bool {
+        match request {
+            Request::RequestPut(put) => (&put.key, &put.value) == (&record.key, &record.value),
+            Request::RequestTxn(txn) => (txn.success.iter().chain(&txn.failure)).any(|operation| {
+                operation
+                    .request
+                    .as_ref()
+                    .is_some_and(|request| puts(request, record))
+            }),
+            _ => false,
+        }
+    }
+    evidence.log.committed.values().rev().any(|entry| {
+        let request = InternalRaftRequest::decode(entry.data.clone()).unwrap_or_default();
+        let write = (request.put.map(Request::RequestPut)).or(request.txn.map(Request::RequestTxn));
+        write.is_some_and(|write| puts(&write, record))
+    })
 }
 
 /// Compares the entries that both logs have. Returns whether they share a request, and hence everything before it.
