@@ -247,7 +247,9 @@ impl Shared {
     /// The acknowledged keys that a member does not have.
     fn missing_keys(&self, client: &Client) -> Result<Vec<Vec<u8>>> {
         let request = request::keys_only(request::range(PUT_RANGE.0, PUT_RANGE.1));
-        let stored_kvs = block_on(client.call(request))?.kvs;
+        // The channel may still hold the error of a connection attempt from before the member was back.
+        let list = || Ok(block_on(client.call(request.clone()))?);
+        let stored_kvs = eventually(WATCH_TIMEOUT, list)?.kvs;
         let stored_keys: BTreeSet<&[u8]> = stored_kvs.iter().map(|kv| &kv.key[..]).collect();
         let observations = self.observations();
         let keys = observations.acked_puts.keys();
