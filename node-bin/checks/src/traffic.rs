@@ -68,7 +68,10 @@ impl Cluster {
             .growth(|reading| reading.leader_changes)
             .filter(|changes| *changes == 0.0)?;
         let leader = self.leader()?;
-        let active_links = window.now.links.iter().filter(|(_, link)| link.is_active);
+        // etcd goes on reporting its link to a removed member as active.
+        let is_member = |id: &str| self.members.iter().any(|member| member.id == id);
+        let active_links =
+            (window.now.links.iter()).filter(|(id, link)| link.is_active && is_member(id));
         let send_rates =
             active_links.filter_map(|(id, _)| window.link_rate(id, |link| link.sent_bytes));
         let send_rates: Vec<f64> = send_rates.collect();

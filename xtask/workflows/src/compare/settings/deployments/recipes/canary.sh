@@ -28,3 +28,5 @@ manual 'ETCDCTL_ENDPOINTS=10.0.0.4:2379 etcdctl move-leader' GO_ID "$(member_id 
 retry manual 'etcdctl member remove ID' ID "$id"
 wait "${pids[canary]}" || true
 retry manual 'etcdctl doctor --restart=NAME' NAME n1
+# n2 is the leader, so its followers must be able to elect another.
+manual 'etcdctl doctor --restart=NAME' NAME n2
