@@ -124,6 +124,8 @@ pub enum LogFormat {
 pub enum LogOutput {
     /// Standard error.
     Stderr,
+    /// Standard error, with the priority of each line if systemd has connected it to the journal.
+    Journal,
     /// Standard output.
     Stdout,
     /// A file, opened for appending.

@@ -42,15 +42,13 @@ pub(super) fn read(settings: &Settings, notes: &mut Vec<Note>) -> Result<LogConf
         outputs.push(match output.as_str() {
             "default" | "stderr" => LogOutput::Stderr,
             "stdout" => LogOutput::Stdout,
-            "systemd/journal" => {
-                let name = "log-outputs";
-                let reason = "the log goes to stderr, which systemd passes to the journal";
-                notes.push(Note::Ignored { name, reason });
-                LogOutput::Stderr
-            }
+            "systemd/journal" => LogOutput::Journal,
             "" => return invalid("--log-outputs must not contain an empty path"),
             path => LogOutput::File(path.trim_prefix("file://").into()),
         });
+    }
+    if outputs.contains(&LogOutput::Journal) {
+        outputs.retain(|output| *output != LogOutput::Stderr);
     }
     outputs.dedup();
     let is_rotated: bool = settings.get("enable-log-rotation");

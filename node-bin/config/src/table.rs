@@ -266,7 +266,7 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
         flag("logger", Text, "zap", Used,
             "Logger to use. Only 'zap' is supported."),
         flag("log-outputs", Set, "default", Used,
-            "Comma-separated list of log destinations: 'default', 'stderr', 'stdout' or file paths."),
+            "Comma-separated list of log destinations: 'default', 'stderr', 'stdout', 'systemd/journal' or file paths. With 'systemd/journal', the log goes to stderr, and its lines have priorities if that is the journal."),
         flag("log-level", Text, "info", Used,
             "Minimum log level: debug, info, warn, error, panic or fatal."),
         flag("log-format", Text, "json", Used,

@@ -130,7 +130,6 @@ fn settings_without_effect_are_accepted() {
     for command_line in [
         "--discovery-proxy=http://x",
         "--log-outputs=f --enable-log-rotation --log-rotation-config-json={\"Compress\":true}",
-        "--log-outputs=systemd/journal",
         "--cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,TLS_RSA_WITH_AES_256_CBC_SHA",
         "--cipher-suites=TLS_RSA_WITH_AES_256_CBC_SHA",
     ] {

@@ -356,6 +356,14 @@ fn startup_and_shutdown_log_the_lines_that_harnesses_wait_for() {
         message.strip_suffix(" became leader at term 2")
     });
     let id = leader.unwrap_or_else(|| panic!("no leader in {lines:#?}"));
+    assert_eq!(
+        lines_with_message(
+            &lines,
+            &format!("{id} is starting a new election at term 1")
+        )
+        .len(),
+        1
+    );
     let election_message = format!("raft.node: {id} elected leader {id} at term 2");
     assert_eq!(
         lines_with_message(&lines, &election_message)[0]["logger"],

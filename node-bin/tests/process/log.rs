@@ -4,7 +4,10 @@ use std::{
     fs,
     io::{BufRead, BufReader, Write},
     net::TcpListener,
-    os::{fd::OwnedFd, unix::net::UnixStream},
+    os::{
+        fd::OwnedFd,
+        unix::{fs::MetadataExt, net::UnixStream},
+    },
     path::Path,
     process::Command,
 };
@@ -229,5 +232,43 @@ fn members_with_different_peer_lists_report_the_mismatch() {
     };
     for member in &[start(0, 2), start(1, 3)] {
         wait_for_readyz_failure(member, "cluster ID mismatch");
+    }
+}
+
+#[test]
+fn lines_have_their_priority_only_if_standard_error_is_the_journal() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    for (format, is_journal) in [("json", true), ("console", true), ("json", false)] {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let file = log.as_file().metadata().unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut ports = Ports::free();
+        ports.client = listener.local_addr().unwrap().port();
+        let mut command = command("m", &temp_dir.path().join("m"), ports);
+        command.args([
+            "--log-outputs=stderr,systemd/journal",
+            "--log-format",
+            format,
+        ]);
+        let inode = file.ino() + u64::from(!is_journal);
+        command.env("JOURNAL_STREAM", format!("{}:{inode}", file.dev()));
+        assert!(
+            !command
+                .stderr(log.reopen().unwrap())
+                .status()
+                .unwrap()
+                .success()
+        );
+        let text = fs::read_to_string(log.path()).unwrap();
+        let lines: Vec<_> = text.lines().collect();
+        assert!(
+            lines.iter().all(|line| line.starts_with('<') == is_journal),
+            "{text}"
+        );
+        let has_priority = |prefix| lines.iter().filter(|line| line.starts_with(prefix)).count();
+        assert!(
+            !is_journal || (has_priority("<2>") == 1 && has_priority("<6>") > 0),
+            "{text}"
+        );
     }
 }

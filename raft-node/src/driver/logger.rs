@@ -1,7 +1,7 @@
 //! Raft's log messages, worded as in etcd's Raft library because test harnesses wait for them.
 //!
 //! raft-rs logs unusual messages one by one at level info. They become debug events here, because [`log_leadership`] logs
-//! each change of role, leader or term.
+//! each change of role, leader or term. The exception is the start of an election, which OpenShift's monitor counts.
 
 use std::fmt::{self, Write};
 
@@ -89,7 +89,15 @@ impl Drain for TracingDrain {
         match record.level() {
             Level::Critical | Level::Error => emit!(tracing::Level::ERROR, self.0, record),
             Level::Warning => emit!(tracing::Level::WARN, self.0, record),
-            Level::Info => emit!(tracing::Level::DEBUG, self.0, record),
+            Level::Info => {
+                let text = format_record(record);
+                match text.strip_prefix("starting a new election term=") {
+                    Some(term) => {
+                        tracing::info!(target: "raft", "{} is starting a new election at term {term}", self.0)
+                    }
+                    None => tracing::debug!(target: "raft", "{} {text}", self.0),
+                }
+            }
             Level::Debug | Level::Trace => emit!(tracing::Level::TRACE, self.0, record),
         }
         Ok(())

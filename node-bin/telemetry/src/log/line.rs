@@ -137,6 +137,21 @@ impl<'a> LogLine<'a> {
     }
 }
 
+/// Returns the prefix that gives an encoded line its priority in the journal (sd-daemon(3)). In both formats, the level
+/// precedes any text from users.
+pub(super) fn syslog_prefix(line: &[u8]) -> &'static str {
+    let mut words = line.split(|byte| matches!(byte, b'"' | b'\t'));
+    let prefix = words.find_map(|word| match word {
+        b"fatal" => Some("<2>"),
+        b"error" => Some("<3>"),
+        b"warn" => Some("<4>"),
+        b"info" => Some("<6>"),
+        b"debug" => Some("<7>"),
+        _ => None,
+    });
+    prefix.unwrap_or_default()
+}
+
 struct LogFields {
     message: String,
     fatal: bool,

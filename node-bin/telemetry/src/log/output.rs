@@ -1,8 +1,10 @@
 //! Destinations of log lines: standard streams and files, one of which may be rotated.
 
 use std::{
+    env,
     fs::{self, File, OpenOptions},
     io::{self, Write},
+    os::{fd::AsFd, unix::fs::MetadataExt},
     path::{Path, PathBuf},
     thread,
     time::Duration,
@@ -11,7 +13,7 @@ use std::{
 use jiff::Timestamp;
 use node_config::{LogConfig, LogOutput, LogRotation};
 
-use super::InitError;
+use super::{InitError, line::syslog_prefix};
 
 /// Retry delay when a non-blocking pipe is full.
 const FULL_PIPE_DELAY: Duration = Duration::from_millis(10);
@@ -19,6 +21,8 @@ const FULL_PIPE_DELAY: Duration = Duration::from_millis(10);
 /// One output of a log.
 pub(super) enum Output {
     Stderr,
+    /// Standard error, which is a stream to systemd's journal.
+    Journal,
     Stdout,
     File(File),
     Rotated(RotatingFile),
@@ -28,7 +32,8 @@ impl Output {
     /// Opens all outputs of a log.
     pub(super) fn open_all(config: &LogConfig) -> Result<Vec<Output>, InitError> {
         let open = |output: &LogOutput| match (output, config.rotation) {
-            (LogOutput::Stderr, _) => Ok(Output::Stderr),
+            (LogOutput::Journal, _) if is_stderr_the_journal() => Ok(Output::Journal),
+            (LogOutput::Stderr | LogOutput::Journal, _) => Ok(Output::Stderr),
             (LogOutput::Stdout, _) => Ok(Output::Stdout),
             (LogOutput::File(path), rotation) => {
                 let result = match rotation {
@@ -48,11 +53,24 @@ impl Output {
     pub(super) fn write(&mut self, line: &[u8]) -> io::Result<()> {
         match self {
             Output::Stderr => write_all_blocking(io::stderr().lock(), line),
+            Output::Journal => {
+                let line = [syslog_prefix(line).as_bytes(), line].concat();
+                write_all_blocking(io::stderr().lock(), &line)
+            }
             Output::Stdout => write_all_blocking(io::stdout().lock(), line),
             Output::File(file) => file.write_all(line),
             Output::Rotated(file) => file.write(line),
         }
     }
+}
+
+/// systemd identifies the journal's stream by its device and inode (systemd.exec(5), `$JOURNAL_STREAM`).
+fn is_stderr_the_journal() -> bool {
+    let stderr = io::stderr().as_fd().try_clone_to_owned();
+    let metadata = stderr.and_then(|stderr| File::from(stderr).metadata());
+    metadata.is_ok_and(|file| {
+        env::var("JOURNAL_STREAM") == Ok(format!("{}:{}", file.dev(), file.ino()))
+    })
 }
 
 /// Like `write_all`, but also handles a stream that the parent process has made non-blocking.
