@@ -4,8 +4,8 @@
 //! is gone, so hyper's own `half_close` option, which applies to every request, cannot be used. Two corrections are needed:
 //!
 //! - A client may shut down its side of the socket after it has sent a health probe, as `nc` and `socat` do.
-//! - hyper stops reading while it has unparsed input, such as a line break after the body. An idle watch writes nothing
-//!   either, so it would keep its connection after the client has gone. Like Go's server, this module reads ahead.
+//! - hyper stops reading while it has unparsed input, such as a line break after the body. An idle watch or a waiting lock
+//!   request writes nothing either, so it would outlast its client. Like Go's server, this module reads ahead.
 //!
 //! Invariants: hyper gets every byte in order. The end of the input is withheld only until a probe's response is written.
 
@@ -121,7 +121,10 @@ impl<T: AsyncRead + AsyncWrite + Unpin, C: Fn() -> Traffic + Unpin> AsyncWrite f
     /// hyper flushes whenever its task is woken, even if it has written nothing.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.io).poll_flush(cx))?;
-        if (self.current_traffic)() == Traffic::Events {
+        if matches!(
+            (self.current_traffic)(),
+            Traffic::Events | Traffic::Blocking
+        ) {
             self.read_ahead(cx)?;
         }
         Poll::Ready(Ok(()))
@@ -186,7 +189,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_idle_watch_notices_a_closed_socket_despite_stray_input() {
+    async fn an_idle_watch_or_lock_request_notices_a_closed_socket_despite_stray_input() {
         let request_with_stray_crlf = [REQUEST, b"\r\n"].concat();
         for writes in [
             &[REQUEST][..],
@@ -194,6 +197,7 @@ mod tests {
             &[&request_with_stray_crlf, b"\r\n"],
         ] {
             assert_eq!(exchange(Traffic::Events, writes).await, "");
+            assert_eq!(exchange(Traffic::Blocking, writes).await, "");
         }
     }
 }
