@@ -53,6 +53,9 @@ pub struct NodeConfig {
     /// Maximum size of the received entries that are not yet durable, plus the responses waiting on them, in bytes. If
     /// exceeded, incoming appends are dropped.
     pub wal_backlog_bytes_max: usize,
+    /// Maximum total size of a follower's entries that wait for the WAL, the state machine or a snapshot, in bytes. If
+    /// exceeded, incoming appends are dropped. At least twice `snapshot_bytes` is used. By default, there is no limit.
+    pub follower_bytes_max: u64,
     /// Maximum number of linearizable reads awaiting their read index. If exceeded, reads are rejected.
     pub reads_max: usize,
     /// Maximum number of committed but unapplied entries. If exceeded, proposals are rejected. etcd:
@@ -110,6 +113,7 @@ impl NodeConfig {
             proposals_max: 100_000,
             apply_backlog_bytes_max: 128 * MIB,
             wal_backlog_bytes_max: 128 * MIB,
+            follower_bytes_max: u64::MAX,
             reads_max: 100_000,
             commit_gap_max: 5_000,
             snapshot_count: 10_000,

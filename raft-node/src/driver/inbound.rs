@@ -158,13 +158,27 @@ impl Driver {
 
     /// Returns why incoming entries are currently dropped, if they are.
     pub(super) fn backlog(&self) -> Option<DropReason> {
-        if self.is_backlogged() {
+        if self.is_backlogged() || self.is_full_follower() {
             Some(DropReason::ApplyBacklog)
         } else if self.persistence.pending_bytes() > self.cx.config.wal_backlog_bytes_max {
             Some(DropReason::WalBacklog)
         } else {
             None
         }
+    }
+
+    /// Returns whether a follower's entries have used up their common budget.
+    ///
+    /// Invariant: the total falls below the limit without further appends. The WAL and the state machine catch up by
+    /// themselves, and more than `snapshot_bytes` of applied entries cause a snapshot. Entries that only wait to be
+    /// committed do not count, because a new leader must append one more to commit them.
+    fn is_full_follower(&self) -> bool {
+        let config = &self.cx.config;
+        let queued_bytes = self.persistence.pending_bytes() + self.apply.pending_bytes();
+        let bytes_max = config
+            .follower_bytes_max
+            .max(config.snapshot_bytes.saturating_mul(2));
+        !self.is_leader() && queued_bytes as u64 + self.snapshots.uncovered_bytes() > bytes_max
     }
 }
 

@@ -46,6 +46,8 @@ pub(crate) struct Snapshots {
     forced_index: u64,
     /// Number of snapshots that are being taken, written or recorded.
     unsaved_count: usize,
+    /// Size of the entries that were applied before those snapshots, but after the last time that there was none.
+    unsaved_bytes: u64,
     /// A snapshot that is newer than the durable state. Its file is written once the state is durable.
     awaiting_durability: Option<Box<Snapshot>>,
     /// When the last `.snap` file could not be written; `None` once there is a newer snapshot.
@@ -72,6 +74,7 @@ impl Snapshots {
             requested_index: log.first() - 1,
             forced_index: 0,
             unsaved_count: 0,
+            unsaved_bytes: 0,
             awaiting_durability: None,
             failed_at: None,
             purge_at: None,
@@ -130,6 +133,16 @@ impl Snapshots {
         }
     }
 
+    /// Returns the size of the applied entries that no saved snapshot covers.
+    pub(super) fn uncovered_bytes(&self) -> u64 {
+        self.applied_bytes
+            + if self.unsaved_count > 0 {
+                self.unsaved_bytes
+            } else {
+                0
+            }
+    }
+
     /// Whether the log must not grow any more, because no snapshot can be written.
     pub(super) fn is_overdue(&self, cx: &Context) -> bool {
         let bytes_max = cx.config.snapshot_bytes.saturating_mul(2);
@@ -175,6 +188,7 @@ impl Snapshots {
             && self.unsaved_count < MAX_UNSAVED
             && !membership.is_installing_snapshot()
         {
+            self.unsaved_bytes = self.uncovered_bytes();
             self.unsaved_count += 1;
             self.requested_index = applied;
             self.applied_bytes = 0;

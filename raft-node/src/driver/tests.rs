@@ -229,6 +229,37 @@ fn a_follower_with_an_apply_backlog_drops_appends_but_responds_to_heartbeats() {
 }
 
 #[test]
+fn a_followers_entries_share_one_budget_but_uncommitted_ones_cannot_exhaust_it() {
+    let mut harness = Harness::with_config(3, |config| {
+        config.snapshot_bytes = 1;
+        config.follower_bytes_max = 100;
+    });
+    let mut accepts = |persists: bool, commit: u64| {
+        if persists {
+            harness.persist();
+        }
+        let last = harness.driver.status().last_index;
+        let log_term = last.min(2);
+        harness.receive(Message {
+            commit,
+            ..append(2, last, log_term, 3)
+        });
+        harness.driver.status().last_index > last
+    };
+    assert!(accepts(false, 0));
+    assert!(!accepts(false, 0), "the entries wait for the WAL");
+    assert!(accepts(true, 0) && accepts(true, 7));
+    assert!(!accepts(true, 7), "the entries wait for the state machine");
+    harness.apply();
+    harness.receive(append(2, 10, 2, 1));
+    assert_eq!(
+        harness.driver.status().last_index,
+        10,
+        "they wait for a snapshot"
+    );
+}
+
+#[test]
 fn a_single_member_leads_after_its_first_tick() {
     let mut harness = Harness::new(1);
     harness.tick();
