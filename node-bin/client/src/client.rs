@@ -9,7 +9,9 @@ use bytes::Bytes;
 use go_fmt::duration;
 use http::{HeaderMap, HeaderName, HeaderValue, header::AUTHORIZATION};
 use kvstore_pb::{
-    etcdserverpb::{AuthenticateRequest, AuthenticateResponse, LeaseKeepAliveRequest},
+    etcdserverpb::{
+        AuthenticateRequest, AuthenticateResponse, LeaseKeepAliveRequest, WatchRequest,
+    },
     methods::Method,
 };
 use prost::Message;
@@ -22,6 +24,7 @@ use crate::{
     Config, Error, Responses, Result, Rpc,
     connection::Connection,
     members::Members,
+    monitor::Monitor,
     namespace::Namespace,
     retry::{
         self, AUTH_OLD_REVISION, Backoff, RetryPolicy, STALE_TOKEN_ERRORS, may_send_no_response,
@@ -42,6 +45,8 @@ const FAILOVER_IDLE_TIME: Duration = Duration::from_secs(1);
 const LEADER_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for a possible rejection on a stream that may legitimately stay idle.
 const REJECTION_WAIT: Duration = Duration::from_millis(500);
+/// Longer than any wait of a [`Monitor`], which decides by itself when to give up.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
 const AUTH_NOT_ENABLED: &str = "etcdserver: authentication is not enabled";
 
 /// A client for one etcd cluster. Clones share the connection and the auth token.
@@ -261,6 +266,27 @@ impl Client {
         self.shared.members.fail_over(connection);
     }
 
+    /// Like [`fail_over`](Self::fail_over), but also leaves a newer connection to the same member.
+    pub(crate) fn leave_member(&self, connection: &Connection) {
+        self.shared.members.leave(&connection.url);
+    }
+
+    pub(crate) fn endpoints(&self) -> Vec<String> {
+        self.shared.members.endpoints()
+    }
+
+    /// Creates a client with its own connection, which neither logs in nor has a namespace.
+    pub(crate) fn for_probes(&self, endpoints: Vec<String>) -> Result<Client> {
+        Client::new(Config {
+            endpoints,
+            user: None,
+            token: None,
+            dial_timeout: PROBE_TIMEOUT,
+            timeout: PROBE_TIMEOUT,
+            ..self.shared.config.clone()
+        })
+    }
+
     /// Fails over if the error was caused by this connection's member rather than by the request.
     pub(crate) fn fail_over_on_error(&self, connection: &Arc<Connection>, error: &Error) {
         let has_responded = matches!(error, Error::Status { .. });
@@ -419,6 +445,19 @@ impl Client {
                 (_, Err(error)) => Err(error),
                 (Some(response), Ok(None)) => Ok((rpc, response)),
                 _ => Err(Error::malformed("it is not one message")),
+            }
+        };
+        let is_monitored = [WatchRequest::PATH, LeaseKeepAliveRequest::PATH].contains(&path);
+        let monitor =
+            (is_monitored && self.has_other_members()).then(|| Monitor::of(self, &connection));
+        let round_trip = async {
+            match &monitor {
+                Some(monitor) => monitor
+                    .lost
+                    .run_until_cancelled(round_trip)
+                    .await
+                    .unwrap_or_else(|| Err(Monitor::error())),
+                None => round_trip.await,
             }
         };
         let limit = self.attempt_timeout;

@@ -10,7 +10,7 @@ use std::{
     panic::AssertUnwindSafe,
     pin::pin,
     sync::{
-        Arc, OnceLock,
+        Arc, OnceLock, Weak,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -24,15 +24,13 @@ use h2::{
     client::{Builder, ResponseFuture, SendRequest},
 };
 use http::{HeaderMap, HeaderValue, Request, header};
-use tokio::{
-    sync::OnceCell,
-    time::{sleep, timeout},
-};
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tonic::Code;
 use transport_http_net::{Connector, PeerUrl};
 
-use crate::{Config, Error, Result, wrong_port};
+use crate::{Config, Error, Result, monitor::Monitor, wrong_port};
 
 /// Maximum flow-control window per stream, in bytes.
 const MAX_STREAM_WINDOW: u32 = 2 << 20;
@@ -51,9 +49,9 @@ pub(crate) struct Connection {
     /// Canceled when the client has failed over because the member was unresponsive. The watches on this connection
     /// then move to another member as well.
     pub(crate) abandoned: CancellationToken,
-    /// Set when this member is found to have no leader while another member has one. A panic during that check leaves
-    /// the cell unset, so [`Rpc`](crate::Rpc) stays unwind safe.
-    pub(crate) partitioned: AssertUnwindSafe<OnceCell<()>>,
+    /// The monitor that the connection's watches and lease renewals share. A panic cannot leave it inconsistent, so
+    /// [`Rpc`](crate::Rpc) stays unwind safe.
+    pub(crate) monitor: AssertUnwindSafe<Mutex<Weak<Monitor>>>,
     requests: SendRequest<Bytes>,
     state: Arc<State>,
     _driver: AbortOnDropHandle<()>,
@@ -163,7 +161,7 @@ impl Connection {
         Ok(Connection {
             url: url.clone(),
             abandoned: CancellationToken::new(),
-            partitioned: AssertUnwindSafe(OnceCell::new()),
+            monitor: AssertUnwindSafe::default(),
             requests,
             state,
             _driver: AbortOnDropHandle::new(driver),

@@ -13,7 +13,7 @@ pub mod keep_alive;
 pub mod keys;
 mod lease;
 mod members;
-mod partition;
+mod monitor;
 mod rpc;
 // Public for the gRPC proxy. Other programs should use `Client::with_namespace`.
 #[doc(hidden)]

@@ -104,6 +104,14 @@ impl Members {
         }
     }
 
+    /// Fails over if the current connection goes to this URL.
+    pub(crate) fn leave(&self, url: &PeerUrl) {
+        let current = self.state.lock().current.clone();
+        if let Some(current) = current.filter(|current| current.url == *url) {
+            self.fail_over(&current);
+        }
+    }
+
     /// Reserves a stream on the current connection, or on a new connection to the first member that responds.
     pub(crate) async fn reserve_stream(&self, config: &Config) -> Result<StreamSlot> {
         if let Some(slot) = self.try_reserve_stream() {

@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{FutureExt, Stream, future::OptionFuture};
+use futures_util::{FutureExt, Stream};
 use go_fmt::grpc_code_name;
 use kvstore_pb::{
     etcdserverpb::{
@@ -29,8 +29,8 @@ use tokio_util::{sync::WaitForCancellationFutureOwned, task::AbortOnDropHandle};
 use tonic::Code;
 
 use crate::{
-    Client, Error, Result, Rpc, client::HAS_LEADER, error::COMPACTED, partition, range::OPEN_END,
-    retry::Backoff,
+    Client, Error, Result, Rpc, client::HAS_LEADER, error::COMPACTED, monitor::Monitor,
+    range::OPEN_END, retry::Backoff, rpc::decode,
 };
 
 /// A stream that closes sooner than this counts as a failed attempt, so the backoff keeps growing.
@@ -70,6 +70,8 @@ pub struct Watch {
     /// cluster's revision catches up.
     divergence: Option<String>,
     resumes_like_etcd: bool,
+    /// If set, the earlier fragments of the last response are kept here instead of being joined with it.
+    separate_fragments: Option<Vec<Bytes>>,
 }
 
 /// An open watch stream to one member.
@@ -77,11 +79,10 @@ struct OpenWatch {
     rpc: Rpc,
     opened_at: Instant,
     abandoned: Pin<Box<WaitForCancellationFutureOwned>>,
-    /// The fragments received so far of a fragmented response.
-    fragments: Option<WatchResponse>,
-    /// A task that finishes when the member is found to be partitioned. `None` if the watch requires a leader, because
-    /// the member then closes the stream itself.
-    partition_check: Option<AbortOnDropHandle<()>>,
+    /// The encoded fragments that have been received so far of a fragmented response.
+    fragments: Vec<Bytes>,
+    lost: Pin<Box<WaitForCancellationFutureOwned>>,
+    _monitor: Arc<Monitor>,
 }
 
 impl Watch {
@@ -98,22 +99,37 @@ impl Watch {
     }
 
     /// Makes the watch resume the way etcd's Go client does, for drop-in replacements of tools built on that client.
-    /// The watch never fails with [`Diverged`](Error::Diverged), and does not move when the client's other requests
-    /// fail over.
+    /// The watch never fails with [`Diverged`](Error::Diverged), and does not move just because the client's other
+    /// requests fail over.
     #[doc(hidden)]
     pub fn resume_like_etcd(mut self) -> Watch {
         self.resumes_like_etcd = true;
         self
     }
 
-    /// Like [`new`](Self::new), but the watch can be created and stays open even while the whole cluster has no leader.
-    /// This is for the gRPC proxy, which cannot re-authenticate to reopen the watch.
+    /// Creates a watch for the gRPC proxy, which [resumes like etcd's](Self::resume_like_etcd). It can be created and
+    /// stays open even while the whole cluster has no leader, because the proxy cannot re-authenticate to reopen it. A
+    /// large response arrives [in fragments](Self::take_fragments).
     #[doc(hidden)]
-    pub fn without_leader(client: &Client, request: WatchCreateRequest) -> Watch {
+    pub fn for_proxy(client: &Client, request: WatchCreateRequest) -> Watch {
+        let request = WatchCreateRequest {
+            fragment: true,
+            ..request
+        };
         Watch {
             client: client.clone(),
-            ..Watch::new(client, request)
+            separate_fragments: Some(Vec::new()),
+            ..Watch::new(client, request).resume_like_etcd()
         }
+    }
+
+    /// Returns the encoded fragments that precede the last response of a watch [for the proxy](Self::for_proxy).
+    #[doc(hidden)]
+    pub fn take_fragments(&mut self) -> Vec<Bytes> {
+        self.separate_fragments
+            .as_mut()
+            .map(std::mem::take)
+            .unwrap_or_default()
     }
 
     /// Creates a watch that fails immediately when canceled, instead of returning the `canceled` response first.
@@ -133,6 +149,7 @@ impl Watch {
             latest_header: None,
             divergence: None,
             resumes_like_etcd: false,
+            separate_fragments: None,
         }
     }
 
@@ -245,8 +262,8 @@ impl Watch {
                 continue;
             };
             // It is safe to recreate this future on each poll. It holds no state, and the waker stays registered with
-            // h2 and with the `partition_check` task.
-            let next = pin!(stream.next()).poll(cx);
+            // h2 and with the monitor.
+            let next = pin!(stream.next(self.separate_fragments.as_mut())).poll(cx);
             let Poll::Ready(next) = next else {
                 if self.resumes_like_etcd || stream.abandoned.poll_unpin(cx).is_pending() {
                     return Poll::Pending;
@@ -356,15 +373,14 @@ impl OpenWatch {
             };
             if has_new_token || !client.discard_stale_token(&created.cancel_reason).await {
                 let abandoned = rpc.responses.slot.connection.abandoned.clone();
-                let connection = Arc::clone(&rpc.responses.slot.connection);
-                let requires_leader = client.metadata.get(HAS_LEADER.0) == Some(&HAS_LEADER.1);
-                let detect = || tokio::spawn(partition::detect(client.clone(), connection));
+                let monitor = Monitor::of(client, &rpc.responses.slot.connection);
                 let stream = OpenWatch {
                     abandoned: Box::pin(abandoned.cancelled_owned()),
                     rpc,
-                    partition_check: (!requires_leader).then(detect).map(AbortOnDropHandle::new),
                     opened_at: Instant::now(),
-                    fragments: None,
+                    fragments: Vec::new(),
+                    lost: Box::pin(monitor.lost.clone().cancelled_owned()),
+                    _monitor: monitor,
                 };
                 return Ok((stream, created));
             }
@@ -372,27 +388,34 @@ impl OpenWatch {
         }
     }
 
-    /// Returns the next response, reassembling fragments. This method is cancel-safe.
-    async fn next(&mut self) -> Result<WatchResponse> {
-        loop {
-            let response: Option<WatchResponse> = tokio::select! {
+    /// Returns the next response. Its earlier fragments are moved to `separate_fragments`, or else joined with it. This
+    /// method is cancel-safe.
+    async fn next(&mut self, separate_fragments: Option<&mut Vec<Bytes>>) -> Result<WatchResponse> {
+        let mut response = loop {
+            let encoded = tokio::select! {
                 biased;
-                response = self.rpc.responses.next() => response?,
-                Some(_) = OptionFuture::from(self.partition_check.as_mut()) => {
-                    return Err(Error::Broken("the member is cut off from its cluster".into()));
-                }
+                encoded = self.rpc.responses.next_encoded() => encoded?,
+                () = &mut self.lost => return Err(Monitor::error()),
             };
-            let mut response =
-                response.ok_or_else(|| Error::Broken("the watch has ended".into()))?;
-            if let Some(mut earlier) = self.fragments.take() {
-                earlier.events.append(&mut response.events);
-                response.events = earlier.events;
-            }
+            let encoded = encoded.ok_or_else(|| Error::Broken("the watch has ended".into()))?;
+            let response: WatchResponse = decode(encoded.clone())?;
             if !response.fragment {
-                return Ok(response);
+                break response;
             }
-            self.fragments = Some(response);
+            self.fragments.push(encoded);
+        };
+        let fragments = std::mem::take(&mut self.fragments);
+        if let Some(separate_fragments) = separate_fragments {
+            *separate_fragments = fragments;
+        } else if !fragments.is_empty() {
+            let mut events = Vec::new();
+            for fragment in fragments {
+                events.append(&mut decode::<WatchResponse>(fragment)?.events);
+            }
+            events.append(&mut response.events);
+            response.events = events;
         }
+        Ok(response)
     }
 }
 

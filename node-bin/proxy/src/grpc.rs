@@ -4,6 +4,7 @@
 //! Unlike etcd's proxy, it has no cache, so every response comes from a member. `relay` forwards requests, and `watch`
 //! and `hub` coalesce watches. The client port uses the same implementation as the server's.
 
+mod encoding;
 mod hub;
 mod members;
 mod outbox;

@@ -14,6 +14,7 @@ mod connections;
 mod console;
 mod continuous_backup;
 mod corruption;
+mod dead_machine;
 mod deleted_files;
 mod discovery;
 mod disk;

@@ -19,6 +19,7 @@ mod measurement;
 mod nodes;
 mod page;
 mod pods;
+mod proxy;
 mod puts;
 mod quiet;
 mod ranges;

@@ -19,12 +19,9 @@ use std::{
     time::Duration,
 };
 
-use kvstore::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use kvstore::pb::etcdserverpb::WatchCreateRequest;
 use node_api::grpc::client_context::ClientContext;
-use node_client::{
-    Client, Error, Watch,
-    namespace::{Keys, Namespace},
-};
+use node_client::{Client, Error, Watch, namespace::Namespace};
 use node_telemetry::metrics::declared::{JOINED_EVENTS, JOINED_WATCHERS};
 use parking_lot::Mutex;
 use prost::Message;
@@ -36,10 +33,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 use transport_core::metrics::{Counter, Gauge, SharedRecorder};
 
-use super::{
-    outbox::{EncodedResponse, Outbox},
-    relay::to_status,
-};
+use super::{encoding::UpstreamResponse, outbox::Outbox, relay::to_status};
 
 /// The watch ID of a progress notification that applies to the whole stream.
 pub(super) const ALL_WATCHERS: i64 = -1;
@@ -49,8 +43,6 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the outbox of an upstream watch's only client may stay full before the watch is paused. Pausing stops the
 /// member from sending more events. This applies to watches without an auth token.
 const PAUSE_AFTER: Duration = Duration::from_millis(200);
-/// Target size of a fragment, for clients that accept fragmented responses.
-const FRAGMENT_BYTES: usize = 1 << 20;
 
 /// The properties that watchers must share to be in the same group.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -236,7 +228,7 @@ impl Hub {
                 start_revision: group.next_revision,
                 ..upstream.request.clone()
             };
-            let watch = Watch::without_leader(&upstream.cluster, request).resume_like_etcd();
+            let watch = Watch::for_proxy(&upstream.cluster, request);
             let watchers = slow_watchers.collect();
             self.create_group(state, upstream, watch, watchers, Some(full_outbox));
         }
@@ -269,7 +261,9 @@ impl Hub {
                     let message = format!("the watch cannot go on: {}", response.cancel_reason);
                     self.close_streams(group_id, |_| Some(Status::unavailable(message)));
                 }
-                Some(Ok(response)) => {
+                Some(Ok(last)) => {
+                    let response =
+                        UpstreamResponse::new(watch.take_fragments(), last, &self.namespace);
                     if let Some(slow_outbox) =
                         self.deliver(group_id, response, watch.next_revision())
                         && timeout(PAUSE_AFTER, slow_outbox.wait_for_capacity())
@@ -300,17 +294,16 @@ impl Hub {
     fn deliver(
         self: &Arc<Self>,
         group_id: u64,
-        mut response: WatchResponse,
+        response: UpstreamResponse,
         next_revision: i64,
     ) -> Option<Arc<Outbox>> {
-        response.translate(&self.namespace);
         let state = &mut *self.state.lock();
         self.split_off_slow_streams(state, group_id);
         let group = state.groups.get_mut(&group_id)?;
-        let revision = response.header.unwrap_or_default().revision;
-        let is_canceled = response.canceled;
+        let revision = response.head.header.unwrap_or_default().revision;
+        let is_canceled = response.head.canceled;
         let other_watchers = group.watchers.len() - 1;
-        (self.coalesced_events).increment((other_watchers * response.events.len()) as u64);
+        (self.coalesced_events).increment((other_watchers * response.event_count) as u64);
         group.deliver(response);
         group.next_revision = next_revision;
         let slow_outbox = group
@@ -421,45 +414,32 @@ impl Group {
             .then_some(first)
     }
 
-    fn deliver(&mut self, response: WatchResponse) {
+    fn deliver(&mut self, response: UpstreamResponse) {
         let allows_fragments = self.upstream.key.allows_fragments;
-        let revisions = || {
-            response
-                .events
-                .iter()
-                .flat_map(|event| &event.kv)
-                .map(|kv| kv.mod_revision)
-        };
-        let oldest_revision = revisions().next();
-        let revision = response.header.unwrap_or_default().revision;
-        let is_progress = response.watch_id == ALL_WATCHERS;
-        let full_response = encode(response.clone(), allows_fragments);
+        let revision = response.head.header.unwrap_or_default().revision;
+        let is_progress = response.head.watch_id == ALL_WATCHERS;
+        let full_response = response.messages(allows_fragments);
         for watcher in self.watchers.values_mut() {
             let mut id = watcher.id;
             let trimmed_response;
-            let fragments = match oldest_revision {
+            let fragments = match response.oldest_revision {
                 // The revision that the group needed was compacted, but the one that this watcher needs was not. Close
                 // the stream, so that the client retries from its own revision.
-                _ if (1..=watcher.first_revision).contains(&response.compact_revision) => {
+                _ if (1..=watcher.first_revision).contains(&response.head.compact_revision) => {
                     let message = "a watch that this one had joined is compacted";
                     watcher.outbox.close(Status::unavailable(message));
                     continue;
                 }
-                _ if response.canceled => &full_response,
+                _ if response.head.canceled => &full_response,
                 Some(oldest_revision) if oldest_revision >= watcher.first_revision => {
                     &full_response
                 }
                 Some(_) => {
-                    let mut rest = response.clone();
-                    rest.events.drain(
-                        ..revisions()
-                            .take_while(|mod_revision| *mod_revision < watcher.first_revision)
-                            .count(),
-                    );
-                    if rest.events.is_empty() {
+                    let rest = response.starting_at(watcher.first_revision);
+                    if rest.oldest_revision.is_none() {
                         continue;
                     }
-                    trimmed_response = encode(rest, allows_fragments);
+                    trimmed_response = rest.messages(allows_fragments);
                     &trimmed_response
                 }
                 // A progress notification must not move a client to an earlier revision.
@@ -478,29 +458,6 @@ impl Group {
             watcher.outbox.push(id, fragments);
         }
     }
-}
-
-/// Encodes a response, splitting it into fragments if it is large and the client accepts them.
-fn encode(mut response: WatchResponse, allows_fragments: bool) -> Vec<Arc<EncodedResponse>> {
-    let mut fragments = Vec::new();
-    if allows_fragments && response.encoded_len() > FRAGMENT_BYTES {
-        let mut bytes = 0;
-        for event in std::mem::take(&mut response.events) {
-            bytes += event.encoded_len();
-            if bytes > FRAGMENT_BYTES && !response.events.is_empty() {
-                let events = std::mem::take(&mut response.events);
-                fragments.push(EncodedResponse::new(WatchResponse {
-                    events,
-                    fragment: true,
-                    ..response.clone()
-                }));
-                bytes = event.encoded_len();
-            }
-            response.events.push(event);
-        }
-    }
-    fragments.push(EncodedResponse::new(response));
-    fragments
 }
 
 impl Subscription {

@@ -30,12 +30,18 @@ const WRITE_BYTES: usize = 64 << 10;
 const WATCH_ID_FIELD: u32 = 2;
 
 /// An encoded response without its watch ID.
-pub(super) struct EncodedResponse(Vec<u8>);
+pub(super) struct EncodedResponse {
+    parts: Vec<Bytes>,
+    length: usize,
+}
 
 impl EncodedResponse {
-    pub(super) fn new(mut response: WatchResponse) -> Arc<EncodedResponse> {
-        response.watch_id = 0;
-        Arc::new(EncodedResponse(response.encode_to_vec()))
+    /// Encodes `head`, followed by fields that are already encoded.
+    pub(super) fn new(mut head: WatchResponse, rest: &[Bytes]) -> Arc<EncodedResponse> {
+        head.watch_id = 0;
+        let parts = [&[head.encode_to_vec().into()], rest].concat();
+        let length = parts.iter().map(Bytes::len).sum();
+        Arc::new(EncodedResponse { parts, length })
     }
 }
 
@@ -63,6 +69,9 @@ pub(super) struct Outbox {
 struct Queue {
     /// The queued responses, each with its watch ID and its contribution to `bytes`.
     responses: VecDeque<(i64, Arc<EncodedResponse>, usize)>,
+    /// The rest of a large response, whose parts are written one by one instead of being copied. The last has the
+    /// response's contribution to `bytes`.
+    parts: VecDeque<(Bytes, usize)>,
     bytes: usize,
     /// The status that closes the stream after the queued responses.
     final_status: Option<Status>,
@@ -76,7 +85,7 @@ impl Outbox {
             for response in fragments {
                 let last = queue.responses.back();
                 let is_shared = last.is_some_and(|(_, last, _)| Arc::ptr_eq(last, response));
-                let weight = ENTRY_BYTES + if is_shared { 0 } else { response.0.len() };
+                let weight = ENTRY_BYTES + if is_shared { 0 } else { response.length };
                 queue.bytes += weight;
                 queue
                     .responses
@@ -123,30 +132,53 @@ impl Outbox {
 
     fn take(&self) -> Option<Result<Bytes, Status>> {
         let mut queue = self.queue.lock();
-        if queue.responses.is_empty() {
-            return queue.final_status.clone().map(Err);
-        }
-        let mut batch = Vec::new();
-        let mut bytes = 0;
-        while bytes < WRITE_BYTES
-            && let Some(next) = queue.responses.pop_front()
-        {
-            bytes += next.1.0.len();
-            queue.bytes -= next.2;
-            batch.push(next);
-        }
+        let next = match (queue.parts.pop_front(), queue.responses.front()) {
+            (Some((part, weight)), _) => {
+                queue.bytes -= weight;
+                part
+            }
+            (None, None) => return queue.final_status.clone().map(Err),
+            (None, Some((_, response, _))) if response.length > WRITE_BYTES => {
+                queue.start_large_response()?
+            }
+            (None, Some(_)) => queue.join_small_responses(),
+        };
         drop(queue);
         self.drained.notify_waiters();
-        let mut frames = BytesMut::with_capacity(bytes + 16 * batch.len());
-        for (watch_id, response, _) in batch {
-            // Protobuf fields may appear in any order, so the watch ID can be appended.
-            let length = int64::encoded_len(WATCH_ID_FIELD, &watch_id) + response.0.len();
+        Some(Ok(next))
+    }
+}
+
+// Protobuf fields may appear in any order, so both methods append the watch ID to a response.
+impl Queue {
+    /// Moves the first response to `parts`, and returns its prefix.
+    fn start_large_response(&mut self) -> Option<Bytes> {
+        let (watch_id, response, weight) = self.responses.pop_front()?;
+        let mut id_field = Vec::new();
+        int64::encode(WATCH_ID_FIELD, &watch_id, &mut id_field);
+        let mut prefix = vec![0];
+        prefix.put_u32((response.length + id_field.len()) as u32);
+        prefix.extend_from_slice(&response.parts[0]);
+        self.parts
+            .extend(response.parts[1..].iter().map(|part| (part.clone(), 0)));
+        self.parts.push_back((id_field.into(), weight));
+        Some(prefix.into())
+    }
+
+    fn join_small_responses(&mut self) -> Bytes {
+        let mut frames = BytesMut::new();
+        while frames.len() < WRITE_BYTES
+            && let Some((watch_id, response, weight)) =
+                (self.responses).pop_front_if(|(_, response, _)| response.length <= WRITE_BYTES)
+        {
+            self.bytes -= weight;
+            let length = int64::encoded_len(WATCH_ID_FIELD, &watch_id) + response.length;
             let encode = |buf: &mut BytesMut| {
-                buf.put_slice(&response.0);
+                response.parts.iter().for_each(|part| buf.put_slice(part));
                 int64::encode(WATCH_ID_FIELD, &watch_id, buf);
             };
             frames::append(length, encode, &mut frames);
         }
-        Some(Ok(frames.freeze()))
+        frames.freeze()
     }
 }

@@ -113,7 +113,7 @@ impl WatchStream {
         }
         request.translate(&self.namespace);
         let key = GroupKey::new(&request, &self.context, &self.outbox);
-        let mut watch = Watch::without_leader(&self.cluster, request.clone()).resume_like_etcd();
+        let mut watch = Watch::for_proxy(&self.cluster, request.clone());
         let created = loop {
             match watch.created().await {
                 Ok(created) => break created.clone(),
@@ -169,6 +169,6 @@ impl WatchStream {
     }
 
     fn send(&self, id: i64, response: WatchResponse) {
-        self.outbox.push(id, &[EncodedResponse::new(response)]);
+        self.outbox.push(id, &[EncodedResponse::new(response, &[])]);
     }
 }

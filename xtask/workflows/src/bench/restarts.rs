@@ -4,8 +4,9 @@
 //! time gets SIGTERM and is started again, and the history is compacted between restarts. The run fails if `node-bin`
 //! fails a request or applies a put twice.
 //!
-//! With a baseline, [`recovery`] also measures failover and catch-up times.
+//! With a baseline, [`recovery`] also measures failover and catch-up times, and [`dead_machine`] the wait behind a proxy.
 
+mod dead_machine;
 mod recovery;
 
 use std::{path::Path, thread, time::Duration};
@@ -44,8 +45,9 @@ pub fn bench(
         && recovery::CASES
             .iter()
             .any(|name| name.contains(case_filter));
+    let has_dead_machine = !skip_baseline && dead_machine::CASE.contains(case_filter);
     ensure!(
-        has_recovery || !cases.is_empty(),
+        has_recovery || has_dead_machine || !cases.is_empty(),
         "no case contains `{case_filter}`"
     );
     let server = binaries.server()?;
@@ -70,6 +72,9 @@ pub fn bench(
     }
     if has_recovery {
         recovery::bench(&server, &binaries.baseline()?.binary, report)?;
+    }
+    if has_dead_machine {
+        dead_machine::bench(&server, &binaries.baseline()?.binary, report)?;
     }
     Ok(())
 }

@@ -49,7 +49,7 @@ const SETTLE_DELAY: Duration = Duration::from_secs(2);
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 /// The interval between background puts. A catch-up normally finishes before the first one, so they do not affect it.
 const BACKGROUND_PUT_INTERVAL: Duration = Duration::from_secs(5);
-const RECOVERY_TIME: &str = "recovery time (ms)";
+pub const RECOVERY_TIME: &str = "recovery time (ms)";
 
 /// The measurements of every sample, for each of [`CASES`].
 type Samples = [Vec<Vec<Measurement>>; 3];

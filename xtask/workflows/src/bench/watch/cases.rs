@@ -1,7 +1,6 @@
 //! The cases of `cargo xtask bench watch`.
 
 use std::{
-    process::Stdio,
     sync::{Arc, atomic::AtomicU64},
     time::{Duration, Instant},
 };
@@ -20,14 +19,12 @@ use crate::{
             Measurement,
         },
         median,
+        proxy::Proxy,
         rounds::{Case, Server, multi_round, single_round},
         usage::resident_bytes,
     },
     client::{Client, block_on},
-    cluster::free_ports,
-    process::{Process, eventually},
     workers::distribute,
-    workspace,
 };
 
 /// Length of a round.
@@ -42,8 +39,6 @@ const PUT_CLIENTS: usize = 16;
 /// Number of streams and watchers of one key, as in etcd's own benchmark.
 const FAN_OUT_STREAMS: usize = 10;
 const FAN_OUT_WATCHERS: usize = 100;
-/// How long to wait for a proxy to respond.
-const PROXY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Number of idle watchers. Each watches its own key.
 const IDLE_CONNECTIONS: usize = 100;
@@ -137,18 +132,8 @@ fn measure_fan_out(server: &Server<'_>) -> Result<Vec<Measurement>> {
 
 /// Measures fan-out through a gRPC proxy, which runs the same binary as the members.
 fn measure_proxy_fan_out(server: &Server<'_>) -> Result<Vec<Measurement>> {
-    let dir = crate::tempdir()?;
-    let address = format!("127.0.0.1:{}", free_ports(1)?[0]);
-    let mut proxy = workspace::new_command(&server.members[0].binary);
-    proxy
-        .args(["grpc-proxy", "start", "--listen-addr", &address])
-        .args(["--endpoints", &server.endpoint])
-        .current_dir(dir.path())
-        .stderr(Stdio::null());
-    let _proxy = Process::start(&mut proxy)?;
-    let url = format!("http://{address}");
-    eventually(PROXY_TIMEOUT, || block_on(Client::lazy(&url)?.revision()))?;
-    let result = run_fan_out(server, &url)?;
+    let proxy = Proxy::start(&server.members[0].binary, &server.endpoint)?;
+    let result = run_fan_out(server, &proxy.url)?;
     let rate = result.measurement("/events")? / result.measurement("/seconds")?;
     Ok(vec![Rate.measurement("events per second", rate)])
 }
