@@ -41,11 +41,11 @@ mod delivery;
 mod encoding;
 mod follow;
 mod interval_index;
+mod large;
 mod limits;
 mod listing;
 mod notification;
 mod options;
-mod oversized;
 mod progress;
 mod queue;
 mod ranges;
@@ -67,7 +67,6 @@ use self::{
     chunk::RowSource,
     follow::follow,
     interval_index::Interval,
-    notification::BatchedBytes,
     options::Options,
     queue::{Dequeued, Queue},
     registry::{Registry, Stream},
@@ -75,6 +74,7 @@ use self::{
 };
 pub use self::{
     encoding::{MessageCursor, Messages, WatchMessage},
+    large::{LargeMessage, LargeRevision},
     notification::{Content, EventBatch, NO_WATCHER, Notification},
 };
 use crate::{
@@ -107,21 +107,16 @@ struct Hub {
     registry: Mutex<Registry>,
     /// Fires when new revisions are published. It is muted while there are no watchers.
     published: Signal,
-    unsynced: Arc<Signal>,
+    unsynced: Signal,
 }
 
 impl WatchHub {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        let unsynced = Arc::<Signal>::default();
-        let registry = Registry {
-            large_batched_bytes: BatchedBytes::for_large_revisions(unsynced.clone()),
-            ..Registry::default()
-        };
         let hub = Hub {
             shared,
-            registry: Mutex::new(registry),
+            registry: Mutex::default(),
             published: Signal::default(),
-            unsynced,
+            unsynced: Signal::default(),
         };
         hub.published.set_muted(true);
         WatchHub {
@@ -140,12 +135,10 @@ impl WatchHub {
         self.inner.registry.lock().limits.total_bytes = bytes;
     }
 
-    /// Sets the number of bytes that the watched events of large revisions may occupy together. A watcher waits while
-    /// there is no capacity for its next revision. If one revision exceeds the entire limit, the watchers with the
-    /// largest share of it are canceled with [`Content::Compacted`]. By default, there is no limit.
-    #[doc(hidden)]
-    pub fn limit_revisions(&self, bytes: usize) {
-        self.inner.registry.lock().limits.limit_revisions(bytes);
+    /// Makes streams yield a [`Content::LargeRevision`] for a revision whose watched events take more than `bytes`,
+    /// instead of holding these events in memory. By default, no revision is large.
+    pub fn stream_revisions_above(&self, bytes: usize) {
+        self.inner.registry.lock().limits.set_revision_bytes(bytes);
     }
 
     /// Opens a stream without watchers.
@@ -239,10 +232,7 @@ impl Hub {
         // Load the keyspace under the lock. This ensures that once a call has seen the keyspace of an installed
         // snapshot, no later call sees an older one.
         let keyspace = self.shared.load().state.keyspace.clone();
-        registry.retry_deferred(&keyspace);
         let outcome = change(&mut registry, &keyspace, &mut wakers);
-        // The change may have removed the watcher that others were queued behind.
-        registry.retry_deferred(&keyspace);
         let is_idle = registry.watchers.is_empty();
         if is_idle {
             registry.release_head();

@@ -7,6 +7,7 @@ use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 use kvstore::{
     Store, StoreConfig,
     pb::etcdserverpb::{InternalRaftRequest, LeaseRevokeRequest},
+    watch::Content,
 };
 use prost::Message;
 use testkit::allocator::{CountingAllocator, LIVE_BYTES, PEAK_BYTES};
@@ -28,12 +29,7 @@ fn apply(store: &mut Store, mut entry: InternalRaftRequest) {
 
 /// Returns the peak additional bytes per key that `delete` uses, and the number of events for a watcher of
 /// `watch_key..z`.
-fn measure(
-    delete: InternalRaftRequest,
-    watch_key: &str,
-    prev_kv: bool,
-    revision_bytes: usize,
-) -> (usize, usize) {
+fn measure(delete: InternalRaftRequest, watch_key: &str, prev_kv: bool) -> (usize, usize) {
     let dir = tempfile::tempdir().unwrap();
     let mut config = StoreConfig::new(dir.path().join("db"));
     // With small caches, evictions cannot offset the cost of the delete.
@@ -54,7 +50,7 @@ fn measure(
     store.flush().unwrap();
     let hub = store.watch_hub();
     let reader = store.reader();
-    hub.limit_revisions(revision_bytes);
+    hub.stream_revisions_above(1 << 20);
     let stream = hub.open();
     let mut watch = request::watch(watch_key, "z", 0);
     watch.prev_kv = prev_kv;
@@ -66,9 +62,17 @@ fn measure(
     assert_eq!(store.outcome().deleted as usize, KEYS);
     while hub.deliver().unwrap() {}
     while hub.catch_up().unwrap() {}
-    let events = std::iter::from_fn(|| stream.try_next())
-        .map(|notification| notification.event_count())
-        .sum();
+    let mut events = 0;
+    while let Some(notification) = stream.try_next() {
+        if let Content::LargeRevision(revision) = notification.content {
+            let message = revision.message(&reader, &Default::default(), usize::MAX);
+            let mut response = message.unwrap().response;
+            events += response.counts().0;
+            while response.bytes_left() > 0 {
+                response.read(256 << 10, &mut Vec::new()).unwrap();
+            }
+        }
+    }
     drop(stream);
     store.flush().unwrap();
     let bytes = (PEAK_BYTES.swap(before, Relaxed) - before) / KEYS;
@@ -94,21 +98,15 @@ fn a_large_delete_takes_little_memory_per_key() {
     let range = || internal!(delete_range = request::delete("/", "0"));
     let txn = internal!(txn = request::txn([request::with_prev_kv(request::delete("/", "0"))]));
     let revoke = internal!(lease_revoke = LeaseRevokeRequest { id: LEASE });
-    for (name, delete, watch_key, prev_kv, expected, bytes_max) in [
-        ("range", range(), "other", false, 0, 100),
-        ("transaction", txn, "other", false, 0, 100),
-        ("lease", revoke, "other", false, 0, 100),
-        ("watched range", range(), "/", false, KEYS, 232),
-        ("watched with prev_kv", range(), "/", true, KEYS, 310),
+    for (name, delete, watch_key, prev_kv, expected) in [
+        ("range", range(), "other", false, 0),
+        ("transaction", txn, "other", false, 0),
+        ("lease", revoke, "other", false, 0),
+        ("watched range", range(), "/", false, KEYS),
+        ("watched with prev_kv", range(), "/", true, KEYS),
     ] {
-        let (bytes, events) = measure(delete, watch_key, prev_kv, usize::MAX);
-        println!("{name}: {bytes} bytes per key");
-        assert!(bytes <= bytes_max, "{name}: {bytes} bytes per key");
+        let (bytes, events) = measure(delete, watch_key, prev_kv);
+        assert!(bytes <= 100, "{name}: {bytes} bytes per key");
         assert_eq!(events, expected, "{name}");
     }
-    // The events fit within this limit, but their previous records do not.
-    let (bytes, events) = measure(range(), "/", true, 160 * KEYS);
-    println!("oversized: {bytes} bytes per key");
-    assert!(bytes <= 100 + 160, "oversized: {bytes} bytes per key");
-    assert_eq!(events, 0);
 }

@@ -8,6 +8,7 @@ mod notify;
 use std::{env, ffi::OsString, fmt::Display, io, process::ExitCode};
 
 use go_fmt::duration;
+use node_admission::offload::keep_blocking_thread;
 use node_bin::{process, tools};
 use node_config::{self as config, Config, Outcome};
 use node_embed::{
@@ -19,7 +20,7 @@ use node_member_core::bootstrap::{boot::BootError, join::JoinError};
 use node_telemetry::log;
 use raft_node::wal::RECOVERY_ADVICE;
 use tokio::{
-    runtime::{Builder, Runtime},
+    runtime::{Builder, Handle, Runtime},
     signal::unix::{SignalKind, signal},
 };
 use tokio_util::task::AbortOnDropHandle;
@@ -106,6 +107,7 @@ async fn run(config: Config) -> ExitCode {
         Box::pin(notify::when_ready(running))
     });
     let _purge_task = AbortOnDropHandle::new(tokio::spawn(allocator::return_freed_memory()));
+    let _keep_task = AbortOnDropHandle::new(tokio::spawn(keep_blocking_thread(Handle::current())));
     let Err(error) = process.await else {
         return ExitCode::SUCCESS;
     };

@@ -179,23 +179,16 @@ impl Reads {
     pub(crate) fn defer(self, response: Response, keyspace: &Arc<SharedKeyspace>) -> Deferred {
         let oldest = self.deferred.iter().map(|read| read.end.main - 1).min();
         let revision = oldest.unwrap_or(i64::MAX);
-        let pin = ReadPin {
-            pin: keyspace
-                .get()
-                .map(|keyspace| keyspace.index.pin_response(revision)),
-            keyspace: keyspace.clone(),
-            revision,
-        };
         Deferred {
             response,
             reads: self.deferred,
-            pin: Arc::new(pin),
+            pin: ReadPin::new(keyspace, revision),
         }
     }
 }
 
 /// Keeps the records of a deferred response readable.
-pub(super) struct ReadPin {
+pub(crate) struct ReadPin {
     keyspace: Arc<SharedKeyspace>,
     /// The oldest revision that the response reads.
     revision: i64,
@@ -203,6 +196,17 @@ pub(super) struct ReadPin {
 }
 
 impl ReadPin {
+    /// Pins `revision`, which no compaction may be about to pass.
+    pub(crate) fn new(keyspace: &Arc<SharedKeyspace>, revision: i64) -> Arc<ReadPin> {
+        Arc::new(ReadPin {
+            pin: keyspace
+                .get()
+                .map(|keyspace| keyspace.index.pin_response(revision)),
+            keyspace: keyspace.clone(),
+            revision,
+        })
+    }
+
     pub(super) fn set_client(&self, client: SocketAddr) {
         if let Some(pin) = &self.pin {
             pin.set_client(client);

@@ -7,7 +7,7 @@ use bytes::{BufMut, Bytes};
 use prost::encoding::{encode_varint, encoded_len_varint};
 
 use super::{
-    revision::Revision,
+    revision::{Revision, RowKey},
     row::{self, RowHead},
     view::ReadView,
 };
@@ -26,6 +26,16 @@ pub enum EventKind {
     Delete,
 }
 
+impl EventKind {
+    pub(crate) fn of_row(row_key: RowKey) -> EventKind {
+        if row_key.tombstone {
+            EventKind::Delete
+        } else {
+            EventKind::Put
+        }
+    }
+}
+
 /// A single change to a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
@@ -35,7 +45,7 @@ pub struct Event {
     sub: u32,
     row: Bytes,
     /// The row that this change replaced or deleted.
-    previous: Option<Bytes>,
+    pub(super) previous: Option<Bytes>,
     /// Whether `previous` still needs to be looked up.
     needs_previous: bool,
 }
@@ -45,6 +55,8 @@ const TYPE: u8 = 1 << 3;
 const KV: u8 = 2 << 3 | 2;
 const PREV_KV: u8 = 3 << 3 | 2;
 const MOD_REVISION: u8 = 3 << 3;
+/// The tag of `WatchResponse.events`.
+pub(crate) const EVENTS: u8 = 11 << 3 | 2;
 
 impl Event {
     pub(crate) fn new(kind: EventKind, revision: Revision, row: Bytes) -> Self {
@@ -151,17 +163,25 @@ impl Event {
 
     /// Returns the number of bytes that [`Self::encode`] writes.
     pub(crate) fn encoded_len(&self, with_previous: bool) -> usize {
-        let kind = match self.kind {
-            EventKind::Put => 0,
-            EventKind::Delete => 2,
-        };
         let previous = self.previous.as_ref().filter(|_| with_previous);
-        kind + field_len(self.record_len()) + previous.map_or(0, |row| field_len(row.len()))
+        encoded_len(
+            self.kind,
+            self.main,
+            self.row.len(),
+            previous.map(Bytes::len),
+        )
     }
 
     /// Writes the event as an `mvccpb.Event`.
     pub(crate) fn encode(&self, with_previous: bool, out: &mut impl BufMut) {
         self.encode_with(with_previous, out, |out, row| out.put_slice(row));
+    }
+
+    /// Writes the event as an element of `WatchResponse.events`.
+    pub(crate) fn encode_field(&self, with_previous: bool, out: &mut impl BufMut) {
+        out.put_u8(EVENTS);
+        encode_varint(self.encoded_len(with_previous) as u64, out);
+        self.encode(with_previous, out);
     }
 
     /// Like [`Self::encode`], but passes the rows to `put_row`, which can avoid copying them.
@@ -175,7 +195,7 @@ impl Event {
             out.put_slice(&[TYPE, mvccpb::event::EventType::Delete as u8]);
         }
         out.put_u8(KV);
-        encode_varint(self.record_len() as u64, out);
+        encode_varint(record_len(self.kind, self.main, self.row.len()) as u64, out);
         put_row(out, &self.row);
         if self.kind == EventKind::Delete {
             out.put_u8(MOD_REVISION);
@@ -187,14 +207,28 @@ impl Event {
             put_row(out, row);
         }
     }
+}
 
-    /// Returns the encoded length of the `KeyValue`. For a delete, this includes the `mod_revision` field, which is not
-    /// stored in a tombstone row.
-    fn record_len(&self) -> usize {
-        match self.kind {
-            EventKind::Put => self.row.len(),
-            EventKind::Delete => self.row.len() + 1 + encoded_len_varint(self.main as u64),
-        }
+/// Returns the encoded length of an event in main revision `main`, given the lengths of its rows.
+pub(super) fn encoded_len(
+    kind: EventKind,
+    main: i64,
+    row: usize,
+    previous: Option<usize>,
+) -> usize {
+    let kind_len = match kind {
+        EventKind::Put => 0,
+        EventKind::Delete => 2,
+    };
+    kind_len + field_len(record_len(kind, main, row)) + previous.map_or(0, field_len)
+}
+
+/// Returns the encoded length of the `KeyValue`. For a delete, this includes the `mod_revision` field, which is not
+/// stored in a tombstone row.
+fn record_len(kind: EventKind, main: i64, row: usize) -> usize {
+    match kind {
+        EventKind::Put => row,
+        EventKind::Delete => row + 1 + encoded_len_varint(main as u64),
     }
 }
 
@@ -203,10 +237,7 @@ mod tests {
     use prost::Message;
 
     use super::*;
-    use crate::mvcc::{
-        revision::RowKey,
-        row::{Put, Row},
-    };
+    use crate::mvcc::row::{Put, Row};
 
     #[test]
     fn event_encoding_matches_the_protobuf_message() {

@@ -128,7 +128,7 @@ fn hash_rows(
     scan_result.map_err(|error| corruption.observe_error(error))?;
     add_result?;
     view.read_state()
-        .for_each_pending(0, revision, &mut |row_key, row| {
+        .for_each_pending(Revision::new(0, 0), revision, &mut |row_key, row| {
             add(&row_key.to_vec(), row.as_slice()).map(ControlFlow::Continue)
         })?;
     Ok(KeyValueHash {

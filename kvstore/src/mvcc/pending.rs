@@ -171,7 +171,7 @@ impl ReadState {
         };
         // A row is missing. If that is because its key is corrupt, a scan reports the corruption.
         let ignore = &mut |_, _: RowValue<'_>| Ok(ControlFlow::Continue(()));
-        self.for_each_row(revision.main - 1, revision.main, ignore)?;
+        self.for_each_row(Revision::new(revision.main - 1, 0), revision.main, ignore)?;
         Err(missing_row_error(*revision))
     }
 
@@ -198,16 +198,16 @@ impl ReadState {
     /// Like [`Self::for_each_row`], but only visits the rows that are newer than the view.
     pub(crate) fn for_each_pending(
         &self,
-        first: i64,
+        start: Revision,
         last: i64,
         visit: &mut VisitRow<'_>,
     ) -> Result<(), ApplyError> {
-        let first = first.max(self.flushed + 1);
-        // Start one chunk earlier, because it may end with rows of revision `first`.
-        let starts_before = |chunk: &Arc<Chunk>| chunk.first.main < first;
+        let start = start.max(Revision::after(self.flushed));
+        // Begin one chunk earlier, because it may contain `start`.
+        let starts_before = |chunk: &Arc<Chunk>| chunk.first < start;
         let skipped = self.chunks.partition_point(starts_before).saturating_sub(1);
         for chunk in &self.chunks[skipped..] {
-            for row in chunk.rows().skip_while(|row| row.key.revision.main < first) {
+            for row in chunk.rows().skip_while(|row| row.key.revision < start) {
                 if row.key.revision.main > last
                     || visit(row.key, RowValue::Shared(&row.value))?.is_break()
                 {
@@ -215,9 +215,9 @@ impl ReadState {
                 }
             }
             if let Some(run) = &chunk.tombstones
-                && (first..=last).contains(&chunk.first.main)
+                && (start.main..=last).contains(&chunk.first.main)
             {
-                for (row_key, row) in run.rows() {
+                for (row_key, row) in run.rows(start) {
                     if visit(row_key, RowValue::Borrowed(&row.value))?.is_break() {
                         return Ok(());
                     }
@@ -227,15 +227,14 @@ impl ReadState {
         Ok(())
     }
 
-    /// Visits the rows of main revisions `first..=last` in ascending order until `visit` breaks. Rows deleted by
-    /// compaction are silently absent, so the caller must either prevent compaction or tolerate the gaps.
+    /// Visits the rows from `start` to the end of main revision `last` in ascending order until `visit` breaks. Rows
+    /// deleted by compaction are silently absent, so the caller must either prevent compaction or tolerate the gaps.
     pub(crate) fn for_each_row(
         &self,
-        first: i64,
+        start: Revision,
         last: i64,
         visit: &mut VisitRow<'_>,
     ) -> Result<(), ApplyError> {
-        let start = Revision::new(first, 0);
         let end = Revision::after(last.min(self.flushed));
         if start < end {
             let from = start.row_key();
@@ -256,7 +255,7 @@ impl ReadState {
                 return Ok(());
             }
         }
-        self.for_each_pending(first, last, visit)
+        self.for_each_pending(start, last, visit)
     }
 }
 

@@ -91,7 +91,7 @@ impl ResponsePins {
                 remote = pin_state.client.map(tracing::field::display),
                 revision = pin_state.revision,
                 paused = %duration::format(now.saturating_duration_since(pin_state.last_progress_at)),
-                "aborting a range response that the client is reading too slowly, so that compaction can free space"
+                "aborting a response that the client is reading too slowly, so that compaction can free space"
             );
         }
     }

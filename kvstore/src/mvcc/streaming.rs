@@ -3,10 +3,12 @@
 //! Each row is already an encoded `KeyValue` record, and the index stores its length. The `plan` module can therefore
 //! compute the length of a response without reading its rows, and rows are copied directly from database pages into
 //! each chunk. The `cursor` module finds records in key order, and `sorted` handles the other sort orders.
+//! `events` does the same for a watch response that holds a large revision.
 //!
 //! Invariant: the concatenated chunks are identical to prost's encoding of the complete response.
 
 mod cursor;
+mod events;
 mod plan;
 mod rows;
 mod sorted;
@@ -18,6 +20,7 @@ use std::{collections::VecDeque, net::SocketAddr, sync::Arc};
 use bytes::{Buf, Bytes};
 use prost::encoding::{encode_varint, encoded_len_varint};
 
+pub(crate) use self::events::EventCursor;
 pub use self::rows::LocatedRows;
 use self::{
     cursor::{Cursor, RowRef},
@@ -65,6 +68,8 @@ enum Part {
     Scanned(u8, Box<Cursor>),
     /// Records in an explicit order. The flag says whether there are few enough of them to use the row cache.
     Listed(u8, VecDeque<RowRef>, bool),
+    /// Watch events.
+    Events(Box<EventCursor>),
 }
 
 impl StreamedResponse {
@@ -126,6 +131,7 @@ impl StreamedResponse {
         let part_sizes = self.parts.iter().map(|part| match part {
             Part::Encoded(bytes) => bytes.len(),
             Part::Scanned(..) => size_of::<Cursor>(),
+            Part::Events(_) => size_of::<EventCursor>(),
             Part::Listed(_, rows, _) => rows.capacity() * size_of::<RowRef>(),
         });
         part_sizes.sum::<usize>() + self.parts.capacity() * size_of::<Part>()
@@ -219,6 +225,7 @@ impl Part {
                 bytes.advance(len);
                 return Ok((len, None));
             }
+            Part::Events(cursor) => return Ok((cursor.read(view, budget, out)?, None)),
             Part::Scanned(field, cursor) => {
                 let batch = cursor.next_batch(view, budget)?;
                 if cursor.is_keys_only() {
@@ -265,6 +272,7 @@ impl Part {
             Part::Encoded(bytes) => bytes.is_empty(),
             Part::Scanned(_, cursor) => cursor.is_done(),
             Part::Listed(_, rows, _) => rows.is_empty(),
+            Part::Events(cursor) => cursor.count == 0,
         }
     }
 }

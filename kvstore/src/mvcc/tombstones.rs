@@ -77,12 +77,12 @@ impl Tombstones {
         self.row_bytes >= MAX_ROW_BYTES
     }
 
-    /// Builds the rows in revision order.
-    pub(crate) fn rows(&self) -> impl Iterator<Item = (RowKey, Row)> {
+    /// Builds the rows from `start` onwards, in revision order.
+    pub(crate) fn rows(&self, start: Revision) -> impl Iterator<Item = (RowKey, Row)> {
         let mut key = Vec::new();
         let mut offset = 0;
         let lengths = self.lengths.iter().enumerate();
-        lengths.map(move |(index, &(shared, suffix_len))| {
+        lengths.filter_map(move |(index, &(shared, suffix_len))| {
             key.truncate(shared as usize);
             key.extend_from_slice(&self.suffixes[offset..][..suffix_len as usize]);
             offset += suffix_len as usize;
@@ -90,7 +90,7 @@ impl Tombstones {
                 revision: self.revision(index),
                 tombstone: true,
             };
-            (row_key, Row::tombstone(row_key, &key))
+            (row_key.revision >= start).then(|| (row_key, Row::tombstone(row_key, &key)))
         })
     }
 
@@ -98,7 +98,7 @@ impl Tombstones {
     pub(crate) fn to_batch(&self) -> Batch {
         let ops = Vec::with_capacity(self.len());
         let mut batch = Batch { ops };
-        for (_, row) in self.rows() {
+        for (_, row) in self.rows(self.first) {
             batch.put(Bucket::Key, row.key, row.value);
         }
         batch

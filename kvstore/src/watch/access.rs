@@ -13,7 +13,6 @@ use super::{
     WatchStream,
     interval_index::Interval,
     notification::Content,
-    ranges::End,
     registry::{Registry, Stream},
 };
 use crate::auth::{Access, AuthStore, Identity};
@@ -77,12 +76,8 @@ impl Stream {
             username: name.clone(),
             auth_revision: auth.revision(),
         };
-        let (key, range_end) = match interval {
-            Interval::One(key) => (key, &Bytes::new()),
-            Interval::Range(key, End::Before(end)) => (key, end),
-            Interval::Range(key, End::Unbounded) => (key, &Bytes::from_static(b"\0")),
-        };
-        auth.check_range(&user, Access::Read, key, range_end)
+        let (key, range_end) = interval.to_range();
+        auth.check_range(&user, Access::Read, &key, &range_end)
             .is_ok()
     }
 }

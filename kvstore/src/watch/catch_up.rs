@@ -10,10 +10,10 @@ use std::{sync::Arc, task::Waker};
 use parking_lot::MutexGuard;
 
 use super::{
-    chunk::{Chunk, Oversized, ReadError, RowSource},
+    chunk::{Chunk, ReadError, RowSource},
     delivery::Delivery,
     interval_index::IntervalIndex,
-    notification::Events,
+    large::Scan,
     options::Options,
     registry::{Registry, SyncState, WatcherRef},
 };
@@ -24,7 +24,7 @@ use crate::{error::ApplyError, mvcc::keyspace::Keyspace, reader::Shared};
 struct Round {
     /// The first revision to read.
     first_revision: i64,
-    /// The filters that all of the watchers have. Events that they exclude are not read, so they count against no limit.
+    /// The filters that all of the watchers have. Events that they exclude are not read, so they make no revision large.
     filters: Options,
     index: IntervalIndex,
     groups: Vec<RoundGroup>,
@@ -52,16 +52,16 @@ pub(super) fn catch_up(
     let Some(round) = registry.start_round() else {
         return Ok(None);
     };
-    let unavailable_bytes = registry.unavailable_bytes();
-    let limits = registry.limits_with(unavailable_bytes);
-    let read = |source| -> Result<_, ReadError> {
+    let limits = registry.current_limits();
+    let mut compacted = 0;
+    let mut read = |source| {
         let view = keyspace.unpinned_view();
         // Load the compaction revision after taking the view, so that it covers every compaction that has removed rows
         // from the view.
-        let compacted = keyspace.compacted();
+        compacted = keyspace.compacted();
         let wants_previous = |group| round.groups[group as usize].prev_kv;
         let span = (round.first_revision.max(compacted), last);
-        let chunk = Chunk::read(
+        Chunk::read(
             &view,
             &round.index,
             wants_previous,
@@ -69,8 +69,7 @@ pub(super) fn catch_up(
             span,
             limits.round,
             source,
-        )?;
-        Ok(chunk.map(|chunk| (chunk, compacted)))
+        )
     };
     let mut read_result = Ok(None);
     if last - round.first_revision < limits.locked_revisions {
@@ -79,26 +78,22 @@ pub(super) fn catch_up(
     if matches!(read_result, Ok(None)) {
         read_result = MutexGuard::unlocked(registry, || read(RowSource::Disk));
     }
-    let read_result = match read_result {
-        Ok(read_result) => read_result,
-        Err(ReadError::Store(error)) => {
-            registry.fail_round(&round, wakers);
-            return Err(error);
+    let (chunk, scan) = match read_result {
+        // Only a read from `RowSource::Memory` can return `None`.
+        Ok(chunk) => Ok((chunk.expect("the disk has every piece"), None)),
+        Err(ReadError::Store(error)) => Err(error),
+        Err(ReadError::LargeRevision(revision)) => {
+            let scan = || Scan::read(shared, keyspace, &round.index, revision);
+            MutexGuard::unlocked(registry, scan).map(|scan| {
+                // Without a scan, the next round starts at this revision, and finds out what has become of it.
+                (Chunk::empty(revision - i64::from(scan.is_none())), scan)
+            })
         }
-        Err(ReadError::Oversized(oversized)) => {
-            registry.shrink_round(
-                &round,
-                oversized,
-                unavailable_bytes,
-                keyspace.compacted(),
-                wakers,
-            );
-            return Ok(Some(0));
-        }
-    };
-    // Only a read from `RowSource::Memory` can return `None`.
-    let (chunk, compacted) = read_result.expect("the disk has every piece");
-    Ok(Some(registry.finish_round(round, chunk, compacted, wakers)))
+    }
+    .inspect_err(|_| registry.fail_round(&round, wakers))?;
+    Ok(Some(
+        registry.finish_round(round, chunk, scan, compacted, wakers),
+    ))
 }
 
 impl Registry {
@@ -168,59 +163,6 @@ impl Registry {
         }
     }
 
-    /// Handles a round that read an oversized revision while `unavailable_bytes` of the limit were taken. The watchers
-    /// with the largest share of its events are canceled if the round had the whole limit, and deferred otherwise. The others are
-    /// requeued. Each call removes at least one watcher from the retry, so the retries terminate.
-    fn shrink_round(
-        &mut self,
-        round: &Round,
-        oversized: Oversized,
-        unavailable_bytes: usize,
-        compacted: i64,
-        wakers: &mut Vec<Waker>,
-    ) {
-        let revision = oversized.revision;
-        let mut canceled_count = 0;
-        let largest = oversized.largest_intervals(|group| round.groups[group as usize].prev_kv);
-        for (interval, group) in (0..).zip(&round.groups) {
-            let is_large = largest.binary_search(&interval).is_ok();
-            for member in &group.members {
-                if !self.is_waiting(*member) {
-                    continue;
-                }
-                let watcher = &mut self.watchers[member.key as usize];
-                // The events may fit without the previous records that others in the group want.
-                let is_cause = is_large && watcher.options.prev_kv == group.prev_kv;
-                if watcher.next_revision < compacted {
-                    self.cancel_compacted(member.key, compacted, wakers);
-                } else if is_cause && watcher.next_revision <= revision {
-                    if unavailable_bytes > 0 {
-                        // It has no earlier events, so a compaction up to this revision need not cancel it.
-                        watcher.next_revision = revision;
-                        self.defer(member.key, unavailable_bytes, compacted);
-                    } else {
-                        self.cancel_compacted(member.key, revision + 1, wakers);
-                        canceled_count += 1;
-                    }
-                } else {
-                    // If this watcher starts after the revision, a separate round lets it skip that revision.
-                    watcher.reads_alone |= is_cause;
-                    self.ready.push_back(*member);
-                }
-            }
-        }
-        if canceled_count > 0 {
-            tracing::warn!(
-                revision,
-                watchers = canceled_count,
-                limit_bytes = self.limits.round.revision_bytes,
-                help = "the clients must list their keys again; to avoid this, delete keys in smaller ranges \
-                        or raise the member's memory limit",
-                "canceled watchers because the events of one revision do not fit in memory"
-            );
-        }
-    }
-
     /// Returns whether a watcher still exists and is unsynced.
     fn is_waiting(&self, watcher_ref: WatcherRef) -> bool {
         let watcher = self.watchers.get(watcher_ref.key as usize);
@@ -229,11 +171,12 @@ impl Registry {
         })
     }
 
-    /// Delivers the events of a round, and marks the watchers that have caught up as synced.
+    /// Delivers the chunk or the large revision that a round has read, and marks the watchers that have caught up as synced.
     fn finish_round(
         &mut self,
         round: Round,
         mut chunk: Chunk,
+        scan: Option<Scan>,
         compacted: i64,
         wakers: &mut Vec<Waker>,
     ) -> usize {
@@ -259,21 +202,22 @@ impl Registry {
             wakers,
             budget: usize::MAX,
             limits,
-            batched_bytes: if limits.has_large_revision(&chunk.events) {
-                &self.large_batched_bytes
-            } else {
-                &self.batched_bytes
-            },
+            batched_bytes: &self.batched_bytes,
             queued: 0,
             blocked: 0,
         };
-        let events = Events::new(chunk.events);
         chunk.hits.sort_by_key(|hit| hit.interval);
         for hits in chunk.hits.chunk_by(|a, b| a.interval == b.interval) {
             let members = &members[hits[0].interval as usize];
-            delivery.deliver(&events, hits, members, SyncState::Unsynced);
+            delivery.deliver(&chunk.events, hits, members, SyncState::Unsynced);
         }
-        let queued = delivery.queued;
+        let mut queued = delivery.queued;
+        if let Some(scan) = scan {
+            let groups = (0..).zip(&members);
+            let watchers =
+                groups.flat_map(|(interval, keys)| keys.iter().map(move |key| (*key, interval)));
+            queued += self.send_large(&scan, watchers, wakers);
+        }
         for key in members.into_iter().flatten() {
             self.resume(key, chunk.last_revision + 1);
         }
@@ -289,7 +233,6 @@ impl Registry {
             return;
         }
         watcher.next_revision = watcher.next_revision.max(next);
-        watcher.overtaken_until = None;
         if watcher.next_revision > delivered {
             watcher.sync_state = SyncState::Synced;
             watcher.reads_alone = false;

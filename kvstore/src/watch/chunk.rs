@@ -2,12 +2,9 @@
 //!
 //! The `follow` and `catch_up` modules both read history this way.
 //!
-//! Invariants: a chunk always ends on a revision boundary, and a revision with more than [`LARGE_REVISION_ROWS`] events
-//! is always the first of its chunk.
+//! Invariant: a chunk ends on a revision boundary, and holds no event of a large revision.
 
 use std::{
-    collections::BTreeMap,
-    mem,
     ops::ControlFlow,
     time::{Duration, Instant},
 };
@@ -25,24 +22,16 @@ pub(super) struct ChunkLimits {
     pub rows: usize,
     /// Total size in bytes of the matching events, including their previous records.
     pub bytes: usize,
-    /// The same size for a single revision, plus its [delivery](Chunk::delivery_bytes). A chunk ends before a
-    /// revision that exceeds it, and reading fails if that would leave no events.
+    /// A revision whose events exceed this size is large. A chunk ends before it, and reading fails if that would leave
+    /// no events.
     pub revision_bytes: usize,
 }
 
 /// Why a chunk could not be read.
 pub(super) enum ReadError {
     Store(ApplyError),
-    Oversized(Oversized),
-}
-
-/// A revision whose watched events exceed [`ChunkLimits::revision_bytes`], and what had been read by then.
-pub(super) struct Oversized {
-    pub revision: i64,
-    /// Whether the events fit without their previous records.
-    pub is_due_to_previous: bool,
-    pub events: Vec<Event>,
-    pub hits: Vec<Hit>,
+    /// The first revision that has events is this one, and it is large.
+    LargeRevision(i64),
 }
 
 impl From<ApplyError> for ReadError {
@@ -62,8 +51,6 @@ pub(super) enum RowSource {
 
 /// A [`RowSource::Memory`] read gives up on a revision with more rows than this.
 const MAX_IN_MEMORY_REVISION_ROWS: usize = 1024;
-/// A revision with more rows than this is only read for known intervals, and its events are not copied for delivery.
-pub(super) const LARGE_REVISION_ROWS: usize = 16 << 10;
 /// A lookup that takes this long has probably missed the operating system's page cache.
 const COLD_LOOKUP_THRESHOLD: Duration = Duration::from_micros(50);
 /// Number of previous records to prefetch after such a lookup. They are scattered over the file, and reading them one at a
@@ -90,6 +77,15 @@ pub(super) struct Chunk {
 }
 
 impl Chunk {
+    /// Creates a chunk without events, which only takes watchers past `last_revision`.
+    pub(super) fn empty(last_revision: i64) -> Chunk {
+        Chunk {
+            events: Vec::new(),
+            hits: Vec::new(),
+            last_revision,
+        }
+    }
+
     /// Reads from revision `first` up to at most `last`. Looks up an event's previous record if `wants_previous` is
     /// true for any of its intervals. Skips the kinds of events that `filters` excludes. Returns `None` if the rows cannot
     /// be read from `source`.
@@ -112,7 +108,7 @@ impl Chunk {
     }
 
     /// Reads the events whose keys are in one of the intervals in `index`, without their previous records. If `index`
-    /// is `None`, reads all events and leaves `hits` empty, but returns `None` for a large revision.
+    /// is `None`, reads all events and leaves `hits` empty.
     pub(super) fn read_rows(
         view: &ReadView<'_>,
         index: Option<&IntervalIndex>,
@@ -125,21 +121,14 @@ impl Chunk {
         if is_memory_only && first <= view.read_state().flushed.min(last) {
             return Ok(None);
         }
-        let revision_rows_max = match (source, index) {
-            (RowSource::Memory, _) => MAX_IN_MEMORY_REVISION_ROWS,
-            (RowSource::Disk, None) => LARGE_REVISION_ROWS,
-            (RowSource::Disk, Some(_)) => usize::MAX,
-        };
         let mut events = Vec::<Event>::new();
         let mut hits = Vec::new();
         let mut budget = limits;
         let mut revision = first;
         let mut last_revision = Some(last);
         let mut revision_bytes = 0;
-        let mut is_oversized = false;
-        let mut is_too_long = false;
         view.read_state()
-            .for_each_row(first, last, &mut |row_key, row| {
+            .for_each_row(Revision::new(first, 0), last, &mut |row_key, row| {
                 let main = row_key.revision.main;
                 if main != revision {
                     if budget.rows == 0 || budget.bytes == 0 {
@@ -149,7 +138,7 @@ impl Chunk {
                     revision = main;
                     revision_bytes = 0;
                 }
-                if row_key.revision.sub as usize >= revision_rows_max {
+                if is_memory_only && row_key.revision.sub as usize >= MAX_IN_MEMORY_REVISION_ROWS {
                     last_revision = None;
                     return Ok(ControlFlow::Break(()));
                 }
@@ -158,7 +147,7 @@ impl Chunk {
                 let head = RowHead::parse(row.as_slice()).ok_or_else(corrupt_error)?;
                 let event = events.len() as u32;
                 let previous_hit_count = hits.len();
-                let kind = event_kind(row_key.tombstone);
+                let kind = EventKind::of_row(row_key);
                 if let Some(index) = index
                     && filters.wants(kind)
                 {
@@ -167,28 +156,11 @@ impl Chunk {
                     });
                 }
                 if hits.len() > previous_hit_count || index.is_none() {
-                    if events.len() == LARGE_REVISION_ROWS
-                        && let Some(index) = index
-                    {
-                        // Otherwise, watchers that start at different earlier revisions could each need a copy of this one.
-                        is_too_long = events[0].revision().main != main;
-                        if is_too_long {
-                            return Ok(ControlFlow::Break(()));
-                        }
-                        // Growing the list step by step would take up to three times its final size.
-                        let remaining = count_events(view, index, filters, row_key.revision)?
-                            .min(limits.revision_bytes / size_of::<Event>());
-                        events.reserve_exact(remaining);
-                        hits.reserve_exact(remaining);
-                    }
                     let event = Event::new(kind, row_key.revision, row.to_bytes());
                     budget.bytes = budget.bytes.saturating_sub(event.weight());
                     revision_bytes += event.weight();
                     events.push(event);
-                    let is_large = events.len() > LARGE_REVISION_ROWS;
-                    let hit_bytes = if is_large { size_of_val(&*hits) } else { 0 };
-                    is_oversized = revision_bytes + hit_bytes > limits.revision_bytes;
-                    if is_oversized {
+                    if revision_bytes > limits.revision_bytes {
                         return Ok(ControlFlow::Break(()));
                     }
                 }
@@ -202,10 +174,8 @@ impl Chunk {
             hits,
             last_revision,
         };
-        if is_oversized || revision_bytes + chunk.delivery_bytes() > limits.revision_bytes {
-            chunk.truncate_before_oversized(revision, false)?;
-        } else if is_too_long {
-            chunk.truncate_before(revision);
+        if revision_bytes > limits.revision_bytes {
+            chunk.truncate_before_large(revision)?;
         }
         Ok(Some(chunk))
     }
@@ -252,7 +222,7 @@ impl Chunk {
                     self.truncate_before(main);
                     break;
                 }
-                revision_bytes = self.revision_weight(index as usize) + self.delivery_bytes();
+                revision_bytes = self.revision_weight(index as usize);
             }
             revision = Some(main);
             let started = (source == RowSource::Disk && next > prefetched_count).then(Instant::now);
@@ -264,7 +234,7 @@ impl Chunk {
             bytes += event.weight();
             revision_bytes += event.weight();
             if revision_bytes > limits.revision_bytes {
-                self.truncate_before_oversized(main, true)?;
+                self.truncate_before_large(main)?;
                 break;
             }
             if bytes < limits.bytes
@@ -289,44 +259,12 @@ impl Chunk {
         events.map(Event::weight).sum()
     }
 
-    /// Returns the additional memory that it takes to deliver a large revision. An interval needs its own list of events,
-    /// although not of their keys and values, unless it can [share](super::notification::Events::share) the revision's
-    /// list. For a smaller revision, such a copy is about the size of a stream's queue, and is not counted.
-    fn delivery_bytes(&self) -> usize {
-        let revision = |index: usize| self.events.get(index).map(|event| event.revision().main);
-        if revision(LARGE_REVISION_ROWS) != revision(0) {
-            return 0;
-        }
-        let mut spans = BTreeMap::new();
-        for hit in &self.hits {
-            let event = hit.event as usize;
-            let (_, last, count) = spans.entry(hit.interval).or_insert((event, event, 0));
-            *last = event;
-            *count += 1;
-        }
-        let copied_counts = spans.into_values().filter_map(|(first, last, count)| {
-            let is_shared = first + count == last + 1 && count > self.events.len() / 2;
-            (!is_shared).then_some(count)
-        });
-        copied_counts.sum::<usize>() * size_of::<Event>() + size_of_val(&*self.hits)
-    }
-
-    /// Keeps the events that precede an oversized revision, so that they are still delivered. Fails if there are none.
-    fn truncate_before_oversized(
-        &mut self,
-        revision: i64,
-        is_due_to_previous: bool,
-    ) -> Result<(), ReadError> {
+    /// Keeps the events that precede a large revision, so that they are still delivered. Fails if there are none.
+    fn truncate_before_large(&mut self, revision: i64) -> Result<(), ReadError> {
         if self.events[0].revision().main == revision {
-            return Err(ReadError::Oversized(Oversized {
-                revision,
-                is_due_to_previous,
-                events: mem::take(&mut self.events),
-                hits: mem::take(&mut self.hits),
-            }));
+            return Err(ReadError::LargeRevision(revision));
         }
         self.truncate_before(revision);
-        self.events.shrink_to_fit();
         Ok(())
     }
 
@@ -338,55 +276,4 @@ impl Chunk {
         self.hits.retain(|hit| (hit.event as usize) < retained_len);
         self.last_revision = main - 1;
     }
-}
-
-fn event_kind(is_tombstone: bool) -> EventKind {
-    if is_tombstone {
-        EventKind::Delete
-    } else {
-        EventKind::Put
-    }
-}
-
-/// Calls `visit` with the interval and kind of each change to a watched key in revisions `first..=last`. Unlike reading
-/// a chunk, this keeps nothing in memory.
-pub(super) fn for_each_change(
-    view: &ReadView<'_>,
-    index: &IntervalIndex,
-    (first, last): (i64, i64),
-    mut visit: impl FnMut(u32, EventKind),
-) -> Result<(), ApplyError> {
-    let state = view.read_state();
-    state.for_each_row(first, last, &mut |row_key, row| {
-        let head = RowHead::parse(row.as_slice())
-            .ok_or_else(|| state.corrupt_row_error(row_key.revision))?;
-        index.for_each_containing(head.key, |interval| {
-            visit(interval, event_kind(row_key.tombstone))
-        });
-        Ok(ControlFlow::Continue(()))
-    })?;
-    Ok(())
-}
-
-/// Counts the changes to watched keys from `first` to the end of its transaction.
-fn count_events(
-    view: &ReadView<'_>,
-    index: &IntervalIndex,
-    filters: Options,
-    first: Revision,
-) -> Result<usize, ApplyError> {
-    let state = view.read_state();
-    let mut count = 0;
-    state.for_each_row(first.main, first.main, &mut |row_key, row| {
-        let mut is_watched = false;
-        if row_key.revision >= first
-            && filters.wants(event_kind(row_key.tombstone))
-            && let Some(head) = RowHead::parse(row.as_slice())
-        {
-            index.for_each_containing(head.key, |_| is_watched = true);
-        }
-        count += usize::from(is_watched);
-        Ok(ControlFlow::Continue(()))
-    })?;
-    Ok(count)
 }

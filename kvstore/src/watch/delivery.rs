@@ -10,11 +10,12 @@ use slab::Slab;
 use super::{
     chunk::Hit,
     limits::Limits,
-    notification::{BatchedBytes, EventBatch, Events},
+    notification::{BatchedBytes, EventBatch},
     options::Options,
     queue::State,
     registry::{Stream, SyncState, Watcher},
 };
+use crate::mvcc::Event;
 
 /// A delivery in progress.
 pub(super) struct Delivery<'a> {
@@ -37,7 +38,7 @@ impl Delivery<'_> {
     /// sends the remainder.
     pub(super) fn deliver(
         &mut self,
-        events: &Events,
+        events: &[Event],
         hits: &[Hit],
         members: &[u32],
         sync_state: SyncState,
@@ -76,9 +77,7 @@ impl Delivery<'_> {
                     self.blocked += 1;
                     break;
                 }
-                watcher.next_revision = batch.last_revision() + 1;
-                watcher.resumes_from = watcher.next_revision;
-                watcher.is_quiet = false;
+                watcher.record_queued(batch.last_revision());
                 self.queued += batch.events().len();
             }
         }
@@ -88,7 +87,7 @@ impl Delivery<'_> {
 
 /// The event batches for the watchers of one key interval. Each batch is built when the first watcher needs it.
 struct Batches<'a> {
-    events: &'a Events,
+    events: &'a [Event],
     hits: &'a [Hit],
     bytes: usize,
     batched_bytes: &'a BatchedBytes,
@@ -123,7 +122,7 @@ impl Batches<'_> {
 
 /// Divides the events at the ascending `event_indexes` into batches of about `bytes`, without splitting a revision.
 fn split_into_batches(
-    events: &Events,
+    events: &[Event],
     mut event_indexes: impl Iterator<Item = usize> + Clone,
     bytes: usize,
     batched_bytes: &BatchedBytes,
@@ -141,18 +140,10 @@ fn split_into_batches(
             count += 1;
             weight += events[index].weight();
         }
+        let mut batch = Vec::with_capacity(count);
+        batch.push(events[first].clone());
         let others = event_indexes.by_ref().take(count - 1);
-        let batch = if first + count == last + 1
-            && let Some(shared) = events.share(first..last + 1)
-        {
-            others.for_each(drop);
-            shared
-        } else {
-            let mut copied_events = Vec::with_capacity(count);
-            copied_events.push(events[first].clone());
-            copied_events.extend(others.map(|index| events[index].clone()));
-            Events::Owned(copied_events)
-        };
+        batch.extend(others.map(|index| events[index].clone()));
         batches.push(Arc::new(EventBatch::new(batch, batched_bytes)));
     }
     batches

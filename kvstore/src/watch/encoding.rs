@@ -24,6 +24,7 @@ use crate::{
 impl Notification {
     /// Returns the messages to send. `header` identifies the responding member, and its revision is filled in from the
     /// notification. If the client accepts fragments, events are split into messages smaller than `fragment_bytes`.
+    /// The message for a [`Content::LargeRevision`] lacks its events.
     pub fn messages(&self, header: &ResponseHeader, fragment_bytes: usize) -> Messages<'_> {
         Messages {
             notification: self,
@@ -135,7 +136,6 @@ pub struct WatchMessage<'a> {
 const HEADER: u8 = 1 << 3 | 2;
 const WATCH_ID: u8 = 2 << 3;
 const FRAGMENT: u8 = 7 << 3;
-const EVENTS: u8 = 11 << 3 | 2;
 
 impl<'a> WatchMessage<'a> {
     /// Splits off a fragment that is smaller than `bytes` but has at least one event. Returns the fragment, and a
@@ -191,7 +191,7 @@ impl<'a> WatchMessage<'a> {
                 response.canceled = true;
                 response.compact_revision = *revision;
             }
-            Content::Progress => {}
+            Content::Progress | Content::LargeRevision(_) => {}
             Content::Events { prev_kv, .. } => {
                 response.events = self.events.iter().map(|e| e.to_pb(*prev_kv)).collect();
             }
@@ -250,9 +250,7 @@ fn events_len(events: &[Event], prev_kv: bool) -> usize {
 
 fn encode_events(events: &[Event], prev_kv: bool, buf: &mut impl BufMut) {
     for event in events {
-        buf.put_u8(EVENTS);
-        encode_varint(event.encoded_len(prev_kv) as u64, buf);
-        event.encode(prev_kv, buf);
+        event.encode_field(prev_kv, buf);
     }
 }
 
@@ -267,7 +265,7 @@ mod tests {
             revision::RowKey,
             row::{Put, Row},
         },
-        watch::notification::{BatchedBytes, EventBatch, Events, NO_WATCHER},
+        watch::notification::{BatchedBytes, EventBatch, NO_WATCHER},
     };
 
     pub(super) const HEADER: ResponseHeader = ResponseHeader {
@@ -303,10 +301,7 @@ mod tests {
             .map(|(size, revision)| event(revision, *size))
             .collect();
         let content = Content::Events {
-            batch: Arc::new(EventBatch::new(
-                Events::new(events),
-                &BatchedBytes::default(),
-            )),
+            batch: Arc::new(EventBatch::new(events, &BatchedBytes::default())),
             prev_kv: false,
             fragment,
         };

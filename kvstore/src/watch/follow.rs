@@ -5,16 +5,16 @@ use std::{sync::Arc, task::Waker};
 use parking_lot::MutexGuard;
 
 use super::{
-    chunk::{Chunk, Hit, ReadError, RowSource, for_each_change},
+    chunk::{Chunk, Hit, ReadError, RowSource},
     delivery::Delivery,
-    interval_index::{Interval, IntervalIndex},
-    notification::Events,
+    interval_index::IntervalIndex,
+    large::Scan,
     options::Options,
-    registry::{Registry, SyncState, Watcher},
+    registry::{Registry, SyncState},
 };
 use crate::{
     error::ApplyError,
-    mvcc::{Event, EventKind, keyspace::Keyspace},
+    mvcc::{Event, keyspace::Keyspace},
     reader::Shared,
 };
 
@@ -68,77 +68,67 @@ pub(super) fn follow(
             let step = registry.send(keyspace, chunk, limits.step_notifications, wakers);
             return Ok(Some(step));
         }
-        Ok(None) | Err(ReadError::Oversized(_)) if source == RowSource::Memory => return Ok(None),
-        Ok(None) => read_unlocked(registry, keyspace, span),
-        Err(error) => Err(error),
-    };
-    let chunk = match read_result {
-        Ok(chunk) => chunk,
         Err(ReadError::Store(error)) => return Err(error),
-        Err(ReadError::Oversized(oversized)) => {
-            let last = oversized.revision;
-            // Free the events before `catch_up` reads them again.
-            drop(oversized);
-            hand_off_to_catch_up(registry, keyspace, (span.0, last))?
+        _ if source == RowSource::Memory => return Ok(None),
+        _ => read_unlocked(registry, keyspace, span),
+    };
+    let step = match read_result {
+        // Deliver to all watchers in one step, to avoid reading the chunk from disk again.
+        Ok(chunk) => chunk.map(|chunk| registry.send(keyspace, chunk, usize::MAX, wakers)),
+        Err(ReadError::Store(error)) => return Err(error),
+        Err(ReadError::LargeRevision(revision)) => {
+            follow_large(registry, shared, keyspace, (span.0, revision), wakers)?
         }
     };
-    Ok(Some(match chunk {
-        // Deliver to all watchers in one step, to avoid reading the chunk from disk again.
-        Some(chunk) => registry.send(keyspace, chunk, usize::MAX, wakers),
-        None => Step {
-            has_more: true,
-            queued: 0,
-        },
-    }))
+    Ok(step.or(Some(Step {
+        has_more: true,
+        queued: 0,
+    })))
 }
 
-/// Leaves the revisions in `span` to `catch_up`, for those watchers that have events in them. Returns an empty chunk,
-/// which takes all other watchers past these revisions. They stay synced, so a compaction cannot cancel them. Returns
-/// `None` if the synced watchers no longer need the chunk.
-fn hand_off_to_catch_up(
+/// Sends a large revision, which is the only one in `first..=revision` that has rows. Returns `None` if the synced
+/// watchers no longer need it.
+fn follow_large(
     registry: &mut MutexGuard<'_, Registry>,
+    shared: &Shared,
     keyspace: &Arc<Keyspace>,
-    span: (i64, i64),
-) -> Result<Option<Chunk>, ApplyError> {
-    let last_included_serial = registry.last_serial;
-    let intervals = registry.intervals();
-    let mut has_puts = vec![false; registry.groups.capacity()];
-    let mut has_deletes = has_puts.clone();
-    MutexGuard::unlocked(registry, || {
-        let mark = |group: u32, kind| match kind {
-            EventKind::Put => has_puts[group as usize] = true,
-            EventKind::Delete => has_deletes[group as usize] = true,
-        };
-        for_each_change(
-            &keyspace.unpinned_view(),
-            &build_index(&intervals),
-            span,
-            mark,
-        )
+    (first, revision): (i64, i64),
+    wakers: &mut Vec<Waker>,
+) -> Result<Option<Step>, ApplyError> {
+    let last_scanned_serial = registry.last_serial;
+    let groups = registry.groups.iter();
+    let intervals: Vec<_> = groups
+        .map(|(key, group)| (key as u32, group.interval.clone()))
+        .collect();
+    let scan = MutexGuard::unlocked(registry, || {
+        let mut index = IntervalIndex::default();
+        for (group, interval) in &intervals {
+            index.get_or_insert(interval, || *group);
+        }
+        Scan::read(shared, keyspace, &index, revision)
     })?;
-    if !registry.delivers_next(keyspace, span.0) {
+    let Some(scan) = scan.filter(|_| registry.delivers_next(keyspace, first)) else {
         return Ok(None);
+    };
+    let registry = &mut **registry;
+    let mut watchers = Vec::new();
+    for (key, watcher) in &mut registry.watchers {
+        if watcher.sync_state != SyncState::Synced || watcher.next_revision > revision {
+            continue;
+        }
+        if watcher.serial <= last_scanned_serial {
+            watchers.push((key as u32, watcher.group));
+        } else {
+            // It was created during the scan, so it must catch up by itself.
+            watcher.next_revision = revision;
+            watcher.sync_state = SyncState::Unsynced;
+            registry.unsynced_count += 1;
+            registry.ready.push_back(watcher.reference(key));
+        }
     }
-    registry.mark_unsynced(span, |watcher| {
-        let group = watcher.group as usize;
-        watcher.serial > last_included_serial
-            || has_puts[group] && watcher.options.wants(EventKind::Put)
-            || has_deletes[group] && watcher.options.wants(EventKind::Delete)
-    });
-    Ok(Some(Chunk {
-        events: Vec::new(),
-        hits: Vec::new(),
-        last_revision: span.1,
-    }))
-}
-
-/// Builds an index that can be used without the registry lock.
-fn build_index(intervals: &[(u32, Interval)]) -> IntervalIndex {
-    let mut index = IntervalIndex::default();
-    for (group, interval) in intervals {
-        index.get_or_insert(interval, || *group);
-    }
-    index
+    let queued = registry.send_large(&scan, watchers.into_iter(), wakers);
+    let step = registry.send(keyspace, Chunk::empty(revision), usize::MAX, wakers);
+    Ok(Some(Step { queued, ..step }))
 }
 
 /// Reads a chunk of history from disk, releasing the registry lock during I/O. The chunk's events are matched against
@@ -153,24 +143,7 @@ fn read_unlocked(
     let limits = registry.current_limits().step;
     let unfiltered = Options::default();
     let read = || Chunk::read_rows(&view, None, unfiltered, span, limits, RowSource::Disk);
-    let mut chunk = MutexGuard::unlocked(registry, read)?;
-    // A large revision is only read for the watchers that exist now, so that unwatched keys take no memory.
-    let last_included_serial = chunk.is_none().then_some(registry.last_serial);
-    if chunk.is_none() {
-        let intervals = registry.intervals();
-        chunk = MutexGuard::unlocked(registry, || {
-            let index = build_index(&intervals);
-            Chunk::read_rows(
-                &view,
-                Some(&index),
-                unfiltered,
-                span,
-                limits,
-                RowSource::Disk,
-            )
-        })?;
-    }
-    let Some(mut chunk) = chunk else {
+    let Some(mut chunk) = MutexGuard::unlocked(registry, read)? else {
         return Ok(None);
     };
     // The loop terminates, because the chunk is finite and every iteration except the last looks up more of its
@@ -182,11 +155,6 @@ fn read_unlocked(
         chunk.find_hits(&registry.index);
         let missing = chunk.events_missing_previous(|group| registry.wants_previous(group));
         if missing.is_empty() {
-            if let Some(serial) = last_included_serial {
-                registry.mark_unsynced((span.0, chunk.last_revision), |watcher| {
-                    watcher.serial > serial
-                });
-            }
             return Ok(Some(chunk));
         }
         MutexGuard::unlocked(registry, || {
@@ -200,33 +168,12 @@ impl Registry {
         self.groups[group as usize].prev_kv_count > 0
     }
 
-    /// Returns the key and interval of each group.
-    fn intervals(&self) -> Vec<(u32, Interval)> {
-        let groups = self.groups.iter();
-        groups
-            .map(|(key, group)| (key as u32, group.interval.clone()))
-            .collect()
-    }
-
     /// Returns whether the synced watchers still need this revision of this keyspace next.
     fn delivers_next(&self, keyspace: &Arc<Keyspace>, revision: i64) -> bool {
         let head = self.head.as_ref();
         head.is_some_and(|head| {
             Arc::ptr_eq(&head.keyspace, keyspace) && head.delivered + 1 == revision
         })
-    }
-
-    /// Makes the selected watchers catch up on revisions `first..=last` by themselves.
-    fn mark_unsynced(&mut self, (first, last): (i64, i64), is_selected: impl Fn(&Watcher) -> bool) {
-        for (key, watcher) in &mut self.watchers {
-            let is_synced = watcher.sync_state == SyncState::Synced;
-            if is_synced && watcher.next_revision <= last && is_selected(watcher) {
-                watcher.next_revision = watcher.next_revision.max(first);
-                watcher.sync_state = SyncState::Unsynced;
-                self.unsynced_count += 1;
-                self.ready.push_back(watcher.reference(key));
-            }
-        }
     }
 
     /// Sends a chunk of history to the synced watchers, creating at most `max_notifications` notifications. Every watcher
@@ -247,15 +194,11 @@ impl Registry {
             wakers,
             budget: max_notifications,
             limits,
-            batched_bytes: if limits.has_large_revision(&chunk.events) {
-                &self.large_batched_bytes
-            } else {
-                &self.batched_bytes
-            },
+            batched_bytes: &self.batched_bytes,
             queued: 0,
             blocked: 0,
         };
-        let events = &Events::new(chunk.events);
+        let events = &chunk.events;
         let mut last_revision = chunk.last_revision;
         let mut partly_delivered = None;
         let mut rest = &mut chunk.hits[..];

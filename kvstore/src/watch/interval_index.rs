@@ -33,6 +33,15 @@ impl Interval {
             }
         }
     }
+
+    /// Returns the `key` and `range_end` that specify this interval in a request.
+    pub(super) fn to_range(&self) -> (Bytes, Bytes) {
+        match self.clone() {
+            Interval::One(key) => (key, Bytes::new()),
+            Interval::Range(key, End::Before(end)) => (key, end),
+            Interval::Range(key, End::Unbounded) => (key, Bytes::from_static(b"\0")),
+        }
+    }
 }
 
 /// Maps intervals to numeric IDs.

@@ -1,14 +1,11 @@
 //! The notifications of a watch stream. If several watchers of a stream get the same events, they share a notification.
 
-use std::{
-    ops::{Deref, Range},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
-use super::{chunk::LARGE_REVISION_ROWS, signal::Signal};
+use super::large::LargeRevision;
 use crate::mvcc::Event;
 
 /// The watch ID used in responses that do not refer to a specific watcher.
@@ -16,106 +13,33 @@ pub const NO_WATCHER: i64 = -1;
 
 /// The total size in bytes of a set of event batches. Each batch is counted once, no matter how many streams hold it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct BatchedBytes(Arc<Total>);
-
-#[derive(Debug, Default)]
-struct Total {
-    bytes: AtomicUsize,
-    /// The size of all batches that were ever created.
-    created_bytes: AtomicU64,
-    /// Fires whenever a batch is dropped. Only the total for large revisions has a signal.
-    released: Option<Arc<Signal>>,
-}
+pub(super) struct BatchedBytes(Arc<AtomicUsize>);
 
 impl BatchedBytes {
-    /// Creates the total for large revisions, whose memory other watchers may be waiting for.
-    pub(super) fn for_large_revisions(released: Arc<Signal>) -> BatchedBytes {
-        BatchedBytes(Arc::new(Total {
-            released: Some(released),
-            ..Total::default()
-        }))
-    }
-
     pub(super) fn get(&self) -> usize {
-        self.0.bytes.load(Relaxed)
-    }
-
-    /// Returns the size of all batches so far, including those that have been dropped.
-    pub(super) fn created_bytes(&self) -> u64 {
-        self.0.created_bytes.load(Relaxed)
-    }
-}
-
-/// A list of events. A long list is reference-counted, so that batches do not have to copy it.
-#[derive(Debug)]
-pub(super) enum Events {
-    Owned(Vec<Event>),
-    Shared(Arc<Vec<Event>>, Range<usize>),
-}
-
-impl Events {
-    pub(super) fn new(events: Vec<Event>) -> Events {
-        match events.len() {
-            ..=LARGE_REVISION_ROWS => Events::Owned(events),
-            len => Events::Shared(Arc::new(events), 0..len),
-        }
-    }
-
-    /// Returns the events in `range` without copying them. Returns `None` unless they make up most of a long list,
-    /// because they keep all of it alive.
-    pub(super) fn share(&self, range: Range<usize>) -> Option<Events> {
-        let weight = |events: &[Event]| events.iter().map(Event::weight).sum::<usize>();
-        match self {
-            Events::Shared(all, current_range)
-                if range.len() > all.len() / 2
-                    && weight(&self[range.clone()]) > weight(all) / 2 =>
-            {
-                let range = current_range.start + range.start..current_range.start + range.end;
-                Some(Events::Shared(all.clone(), range))
-            }
-            _ => None,
-        }
-    }
-}
-
-impl Deref for Events {
-    type Target = [Event];
-
-    fn deref(&self) -> &[Event] {
-        match self {
-            Events::Owned(events) => events,
-            Events::Shared(all, range) => &all[range.clone()],
-        }
+        self.0.load(Relaxed)
     }
 }
 
 /// A batch of events that any number of watchers can share.
 #[derive(Debug)]
 pub struct EventBatch {
-    events: Events,
+    events: Vec<Event>,
     weight: usize,
     batched_bytes: BatchedBytes,
 }
 
 impl Drop for EventBatch {
     fn drop(&mut self) {
-        let total = &self.batched_bytes.0;
-        total.bytes.fetch_sub(self.weight, Relaxed);
-        if let Some(released) = &total.released {
-            released.notify();
-        }
+        self.batched_bytes.0.fetch_sub(self.weight, Relaxed);
     }
 }
 
 impl EventBatch {
     /// Creates a batch of at least one event.
-    pub(super) fn new(events: Events, batched_bytes: &BatchedBytes) -> Self {
+    pub(super) fn new(events: Vec<Event>, batched_bytes: &BatchedBytes) -> Self {
         let weight = events.iter().map(Event::weight).sum();
-        batched_bytes.0.bytes.fetch_add(weight, Relaxed);
-        batched_bytes
-            .0
-            .created_bytes
-            .fetch_add(weight as u64, Relaxed);
+        batched_bytes.0.fetch_add(weight, Relaxed);
         let batched_bytes = batched_bytes.clone();
         EventBatch {
             events,
@@ -181,6 +105,9 @@ pub enum Content {
         /// Whether the client allows the batch to be fragmented into several messages.
         fragment: bool,
     },
+    /// Watched keys have changed in a revision that is [too large](super::WatchHub::stream_revisions_above) to hold in
+    /// memory.
+    LargeRevision(Box<LargeRevision>),
 }
 
 impl Notification {
@@ -194,15 +121,11 @@ impl Notification {
         }
     }
 
-    /// Returns whether the notification counts against the limit for large revisions.
-    pub(super) fn is_from_large_revision(&self) -> bool {
-        matches!(&self.content, Content::Events { batch, .. } if batch.batched_bytes.0.released.is_some())
-    }
-
     /// Returns the number of events sent, summed over all of the notification's watchers.
     pub fn event_count(&self) -> usize {
         match &self.content {
             Content::Events { batch, .. } => batch.events.len() * (1 + self.others.len()),
+            Content::LargeRevision(events) => events.event_count(),
             _ => 0,
         }
     }

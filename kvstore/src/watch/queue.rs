@@ -9,6 +9,7 @@ use std::{collections::VecDeque, sync::Arc, task::Waker};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{
+    large::LargeRevision,
     notification::{Content, EventBatch, Notification},
     options::Options,
 };
@@ -21,12 +22,6 @@ struct Entry {
     weight: usize,
 }
 
-impl Entry {
-    fn is_large(&self) -> bool {
-        self.notification.is_from_large_revision()
-    }
-}
-
 /// The queue's state. Events are added through its lock guard.
 pub(super) struct State {
     bytes_max: usize,
@@ -35,8 +30,6 @@ pub(super) struct State {
     /// Size in bytes of the most recently dequeued notification. The sender task keeps that notification in memory
     /// until it asks for the next one.
     in_flight_bytes: usize,
-    /// Whether that notification belongs to a large revision.
-    is_large_in_flight: bool,
     /// The byte limit that was in force when events were last rejected. Cleared once the queue has space again.
     rejection_limit: Option<usize>,
     waker: Option<Waker>,
@@ -62,7 +55,6 @@ impl Queue {
             entries: VecDeque::new(),
             bytes: 0,
             in_flight_bytes: 0,
-            is_large_in_flight: false,
             rejection_limit: None,
             waker: None,
             is_broken: false,
@@ -108,12 +100,6 @@ impl Queue {
         self.0.lock().entries.is_empty()
     }
 
-    /// Returns whether the stream holds events of a large revision, including the notification that is being sent.
-    pub(super) fn holds_large_revision(&self) -> bool {
-        let state = self.0.lock();
-        state.is_large_in_flight || state.entries.iter().any(Entry::is_large)
-    }
-
     /// Returns whether the queue is full.
     pub(super) fn is_full(&self) -> bool {
         let state = self.0.lock();
@@ -148,8 +134,7 @@ impl State {
         bytes_max: usize,
         wakers: &mut Vec<Waker>,
     ) -> bool {
-        if self.held_bytes(bytes_max) >= bytes_max {
-            self.rejection_limit = Some(bytes_max);
+        if self.rejects(bytes_max) {
             return false;
         }
         let mut weight = size_of::<Entry>() + batch.weight();
@@ -180,6 +165,29 @@ impl State {
         true
     }
 
+    /// Like [`Self::push_events`], for events that stay in the store and so take little room.
+    pub(super) fn push_large(
+        &mut self,
+        notification: Notification,
+        bytes_max: usize,
+        wakers: &mut Vec<Waker>,
+    ) -> bool {
+        if self.rejects(bytes_max) {
+            return false;
+        }
+        self.push(notification, size_of::<(Entry, LargeRevision)>(), wakers);
+        true
+    }
+
+    /// Returns whether the queue is too full for more events, and if so, remembers to ask for them later.
+    fn rejects(&mut self, bytes_max: usize) -> bool {
+        if self.held_bytes(bytes_max) >= bytes_max {
+            self.rejection_limit = Some(bytes_max);
+            return true;
+        }
+        false
+    }
+
     fn push(&mut self, notification: Notification, weight: usize, wakers: &mut Vec<Waker>) {
         self.bytes += weight;
         self.entries.push_back(Entry {
@@ -204,7 +212,6 @@ impl State {
     fn take(&mut self) -> Dequeued {
         let entry = self.entries.pop_front();
         self.in_flight_bytes = entry.as_ref().map_or(0, |entry| entry.weight);
-        self.is_large_in_flight = entry.as_ref().is_some_and(Entry::is_large);
         self.bytes -= self.in_flight_bytes;
         if self.entries.is_empty() && self.entries.capacity() > IDLE_CAPACITY {
             self.entries = VecDeque::new();

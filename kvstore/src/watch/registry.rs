@@ -38,8 +38,6 @@ pub(super) enum SyncState {
     Unsynced,
     /// The watcher is unsynced, and its stream's queue is full.
     Blocked,
-    /// The watcher is unsynced, and its next revision is waiting for memory that streams still hold.
-    Deferred,
 }
 
 /// One watcher.
@@ -63,11 +61,8 @@ pub(super) struct Watcher {
     /// Whether nothing was sent since the last progress interval.
     pub is_quiet: bool,
     /// Whether a shared read has failed for this watcher. It then catches up alone, to determine which watcher needs
-    /// the unreadable rows, or to avoid an oversized revision that precedes its own.
+    /// the unreadable rows.
     pub reads_alone: bool,
-    /// Set from the first time that the watcher is deferred until it makes progress. Other large revisions may overtake
-    /// it until their [running total](BatchedBytes::created_bytes) reaches this value.
-    pub overtaken_until: Option<u64>,
 }
 
 /// The watchers of one interval.
@@ -136,27 +131,12 @@ pub(super) struct WatcherRef {
     pub serial: u64,
 }
 
-/// A summary of the deferred watchers. They are retried if either of the first two conditions holds.
-#[derive(Clone, Copy)]
-pub(super) struct Retry {
-    /// Streams hold at most this many bytes of large revisions.
-    pub held_bytes_max: usize,
-    /// The compaction revision when the watchers were deferred. If it changes, their revision may have been compacted.
-    pub compacted: i64,
-    /// The lowest [`Watcher::overtaken_until`].
-    pub overtaken_until: u64,
-}
-
 /// All streams and watchers of a hub.
 #[derive(Default)]
 pub(super) struct Registry {
     pub limits: Limits,
-    /// The batches of ordinary revisions.
+    /// The size of the batches that streams hold.
     pub batched_bytes: BatchedBytes,
-    /// The batches of [large](Limits::ordinary_bytes) revisions.
-    pub large_batched_bytes: BatchedBytes,
-    /// When to retry the deferred watchers, if there may be any.
-    pub retry: Option<Retry>,
     /// The delivery position of the synced watchers, or `None` while there are no watchers.
     pub head: Option<Head>,
     pub index: IntervalIndex,
@@ -178,16 +158,10 @@ pub(super) struct Registry {
 impl Registry {
     /// Returns the limits that currently apply. They are tighter while the queues exceed their total memory limit.
     pub(super) fn current_limits(&self) -> Limits {
-        self.limits_with(self.unavailable_bytes())
-    }
-
-    /// Like [`Self::current_limits`], given the result of [`Self::unavailable_bytes`].
-    pub(super) fn limits_with(&self, unavailable_bytes: usize) -> Limits {
-        let limits = self.limits.minus_held(unavailable_bytes);
-        if self.batched_bytes.get() < limits.total_bytes {
-            limits
+        if self.batched_bytes.get() < self.limits.total_bytes {
+            self.limits
         } else {
-            limits.tight()
+            self.limits.tight()
         }
     }
 
@@ -269,7 +243,6 @@ impl Registry {
             options,
             is_quiet: true,
             reads_alone: false,
-            overtaken_until: None,
         };
         let key = self.watchers.insert(watcher) as u32;
         group_entry.members.push(key);
@@ -284,10 +257,6 @@ impl Registry {
     pub(super) fn remove(&mut self, key: u32) {
         let watcher = self.watchers.remove(key as usize);
         self.unsynced_count -= usize::from(watcher.sync_state != SyncState::Synced);
-        if let (SyncState::Deferred, Some(retry)) = (watcher.sync_state, &mut self.retry) {
-            // Others may only be waiting for this watcher to go first.
-            retry.held_bytes_max = usize::MAX;
-        }
         let stream = &mut self.streams[watcher.stream as usize];
         stream.watchers.remove(&watcher.id);
         let group = &mut self.groups[watcher.group as usize];
@@ -339,6 +308,13 @@ impl Watcher {
     pub(super) fn is_synced_to(&self, delivered: i64) -> bool {
         let has_started = self.start_revision <= delivered && self.next_revision <= delivered + 1;
         self.sync_state == SyncState::Synced && has_started
+    }
+
+    /// Records that the watcher's events up to `revision` have been queued.
+    pub(super) fn record_queued(&mut self, revision: i64) {
+        self.next_revision = revision + 1;
+        self.resumes_from = revision + 1;
+        self.is_quiet = false;
     }
 
     /// Returns a reference to this watcher; `key` is its key in the slab.

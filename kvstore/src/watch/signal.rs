@@ -4,7 +4,6 @@
 
 use std::{
     future::poll_fn,
-    panic::RefUnwindSafe,
     task::{Context, Poll, Waker},
 };
 
@@ -15,10 +14,6 @@ use parking_lot::Mutex;
 pub(super) struct Signal {
     state: Mutex<State>,
 }
-
-// Public types hold a signal and must stay unwind-safe. Its fields are independent of each other, so a panic cannot
-// leave them inconsistent.
-impl RefUnwindSafe for Signal {}
 
 #[derive(Debug, Default)]
 struct State {

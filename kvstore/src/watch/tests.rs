@@ -1,13 +1,12 @@
 //! Tests of the watch hub on a real store. The tests drive the hub step by step.
 
 mod contract;
-mod deferred;
-mod oversized;
+mod large;
 mod resource_usage;
 mod rules;
 mod slow;
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use prost::Message;
@@ -18,11 +17,12 @@ use testkit::{
 
 use super::{Content, Notification, WatchHub, WatchStream, limits::Limits};
 use crate::{
-    Store, StoreConfig,
+    ApplyError, Reader, Store, StoreConfig,
     backend::memory::MemoryBackend,
     pb::{
         etcdserverpb::{
-            InternalRaftRequest, ResponseHeader, WatchCreateRequest, request_op::Request,
+            InternalRaftRequest, ResponseHeader, WatchCreateRequest, WatchResponse,
+            request_op::Request,
         },
         mvccpb::{self, event::EventType},
     },
@@ -147,12 +147,39 @@ fn split_by_watcher(shared: Notification) -> impl Iterator<Item = Notification> 
     })
 }
 
+/// Returns the messages of a notification, as a client receives them.
+fn responses(
+    notification: &Notification,
+    fragment_bytes: usize,
+) -> Result<Vec<WatchResponse>, ApplyError> {
+    // The reader only contributes its cancellation.
+    static READER: LazyLock<Reader> = LazyLock::new(|| Fixture::new().store.reader());
+    let header = ResponseHeader::default();
+    let Content::LargeRevision(events) = &notification.content else {
+        let messages = notification.messages(&header, fragment_bytes);
+        return Ok(messages.iter().map(|message| message.to_pb()).collect());
+    };
+    let mut responses = Vec::new();
+    let mut rest = Some(*events.clone());
+    while let Some(events) = rest {
+        let mut message = events.message(&READER, &header, fragment_bytes)?;
+        let mut encoded = Vec::new();
+        while message.response.bytes_left() > 0 {
+            let chunk_bytes = (encoded.len() / 4).max(20);
+            message.response.read(chunk_bytes, &mut encoded)?;
+        }
+        let response = WatchResponse::decode(&encoded[..]).unwrap();
+        assert!(response.encode_to_vec() == encoded);
+        responses.push(response);
+        rest = message.rest;
+    }
+    Ok(responses)
+}
+
 /// Formats a notification as `id@revision` followed by its content. Puts are `key=value`, deletes are `-key`, and
 /// previous values are in parentheses.
 fn format_notification(notification: &Notification) -> String {
-    let header = ResponseHeader::default();
-    let messages = notification.messages(&header, usize::MAX);
-    let response = messages.iter().next().unwrap().to_pb();
+    let response = responses(notification, usize::MAX).unwrap().remove(0);
     let id = response.watch_id;
     let revision = response.header.unwrap().revision;
     let content = match &notification.content {
@@ -161,7 +188,7 @@ fn format_notification(notification: &Notification) -> String {
         Content::Canceled => "canceled".into(),
         Content::Compacted(compact_revision) => format!("compacted {compact_revision}"),
         Content::Progress => "progress".into(),
-        Content::Events { .. } => {
+        Content::Events { .. } | Content::LargeRevision(_) => {
             let events = response.events.iter().map(format_event);
             events.collect::<Vec<_>>().join(" ")
         }

@@ -65,6 +65,9 @@ fn serve(proxy: impl Future<Output = Result<(), ProxyError>>) -> Result<(), Prox
         builder.worker_threads(node_host::threads::cores());
     }
     let runtime = builder.enable_all().build().map_err(start_error)?;
+    runtime.spawn(node_admission::offload::keep_blocking_thread(
+        runtime.handle().clone(),
+    ));
     runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate()).map_err(start_error)?;
         let mut interrupt = signal(SignalKind::interrupt()).map_err(start_error)?;

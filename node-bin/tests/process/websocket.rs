@@ -11,7 +11,10 @@ use tokio_tungstenite::tungstenite::{
     protocol::{Role, frame::coding::CloseCode},
 };
 
-use crate::member::{MemberProcess, WAIT_TIMEOUT, eventually, send};
+use crate::{
+    large_deletes,
+    member::{MemberProcess, WAIT_TIMEOUT, eventually, send},
+};
 
 /// Watches the key `k`.
 const WATCH: &str = r#"{"create_request":{"key":"aw=="}}"#;
@@ -161,4 +164,15 @@ fn a_websocket_that_has_sent_no_request_is_notified_of_shutdown() {
     let mut socket = Socket::open(&member, "/v3/kv/range", "");
     member.terminate();
     assert_eq!(socket.next()["message"], "etcdserver: server stopped");
+}
+
+#[test]
+fn a_large_revision_is_one_message() {
+    let member = large_deletes::member_after_large_delete(&[]);
+    let mut socket = Socket::open(&member, "/v3/watch", "");
+    assert_eq!(
+        socket.round_trip(large_deletes::JSON_WATCH)["result"]["created"],
+        true
+    );
+    large_deletes::check_json_events(&socket.next());
 }

@@ -5,8 +5,11 @@ use std::collections::VecDeque;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::encoding::encode_varint;
 
-use super::{EVENTS, WatchMessage, encode_events};
-use crate::{fields::field_len, mvcc::Event};
+use super::{WatchMessage, encode_events};
+use crate::{
+    fields::field_len,
+    mvcc::{Event, event::EVENTS},
+};
 
 /// An incremental encoder for a [`WatchMessage`]. A chunk may end in the middle of a row.
 pub struct MessageCursor<'a> {

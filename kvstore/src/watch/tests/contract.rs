@@ -18,7 +18,6 @@ const KEYS: u8 = 6;
 const TIGHT_LIMITS: Limits = Limits {
     queue_bytes: 900,
     total_bytes: usize::MAX,
-    ordinary_bytes: usize::MAX,
     step: ChunkLimits {
         rows: 3,
         bytes: 600,
@@ -36,8 +35,8 @@ const TIGHT_LIMITS: Limits = Limits {
     batch_bytes: 300,
 };
 
-/// A limit for one revision that three events never exceed, but four puts do.
-const REVISION_BYTES: usize = 3 * (size_of::<Event>() + 40);
+/// A revision with two puts is large, and so is a single put with its previous record.
+const REVISION_BYTES: usize = size_of::<Event>() + 20;
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -121,7 +120,7 @@ struct Simulation {
     live_keys: BTreeMap<u8, String>,
     revision: i64,
     compacted: i64,
-    has_revision_limit: bool,
+    installs: usize,
     streams: Vec<WatchStream>,
     clients: Vec<Client>,
 }
@@ -131,13 +130,11 @@ fn key_name(key: u8) -> String {
 }
 
 impl Simulation {
-    fn new(has_revision_limit: bool) -> Simulation {
+    fn new(has_large_revisions: bool) -> Simulation {
         let fixture = Fixture::new();
         fixture.set_limits(TIGHT_LIMITS);
-        if has_revision_limit {
-            fixture.hub.limit_revisions(REVISION_BYTES);
-            // Revisions with two events are large, so watchers also have to wait for each other.
-            fixture.hub.inner.registry.lock().limits.ordinary_bytes = REVISION_BYTES / 3;
+        if has_large_revisions {
+            fixture.hub.stream_revisions_above(REVISION_BYTES);
         }
         Simulation {
             streams: (0..3).map(|_| fixture.hub.open()).collect(),
@@ -148,7 +145,7 @@ impl Simulation {
             live_keys: BTreeMap::new(),
             revision: 1,
             compacted: -1,
-            has_revision_limit,
+            installs: 0,
         }
     }
 
@@ -275,6 +272,7 @@ impl Simulation {
                 .install_on(leader.backend.clone(), &metadata);
             install_result.unwrap();
             self.fixture.index = leader.index;
+            self.installs += 1;
         }
     }
 
@@ -294,22 +292,10 @@ impl Simulation {
             Content::Canceled => drop(client.watchers.remove(&id)),
             Content::Compacted(compact_revision) => {
                 assert_eq!(revision, 0);
-                let expected = client.watchers.remove(&id).unwrap();
-                let changes = self
-                    .history
-                    .iter()
-                    .filter(|change| change.0 == compact_revision - 1);
-                let was_oversized = self.has_revision_limit
-                    && changes.count() > 3
-                    && self
-                        .history
-                        .iter()
-                        .find(|change| expected.wants(change))
-                        .is_some_and(|pending| pending.0 == compact_revision - 1);
-                assert!(
-                    expected.next < *compact_revision
-                        && (*compact_revision <= self.compacted || was_oversized)
-                );
+                let Some(expected) = client.watchers.remove(&id) else {
+                    return assert!(self.installs > 1);
+                };
+                assert!(expected.next < *compact_revision && *compact_revision <= self.compacted);
             }
             Content::Progress => {
                 let is_for_all = id == NO_WATCHER;
@@ -329,9 +315,24 @@ impl Simulation {
                     );
                 }
             }
-            Content::Events { .. } => {
-                let expected = client.watchers.get_mut(&id).unwrap();
-                receive_events(&self.history, self.compacted, expected, notification);
+            Content::Events { .. } | Content::LargeRevision(_) => {
+                // A real stream would end at an error. Here, only the watcher does.
+                let Some(expected) = client.watchers.get_mut(&id) else {
+                    return assert!(self.installs > 1);
+                };
+                match responses(notification, usize::MAX) {
+                    Ok(responses) => {
+                        receive_events(&self.history, self.compacted, expected, &responses[0])
+                    }
+                    Err(error) => {
+                        // The first keyspace is released when a second snapshot arrives.
+                        assert!(
+                            error == ApplyError::Compacted && self.installs > 1,
+                            "{error}"
+                        );
+                        client.watchers.remove(&id);
+                    }
+                }
             }
         }
     }
@@ -371,11 +372,8 @@ fn receive_events(
     history: &[Change],
     compacted: i64,
     expected: &mut WatcherModel,
-    notification: &Notification,
+    response: &WatchResponse,
 ) {
-    let header = ResponseHeader::default();
-    let messages = notification.messages(&header, usize::MAX);
-    let response = messages.iter().next().unwrap().to_pb();
     let last = response
         .events
         .last()
@@ -384,7 +382,7 @@ fn receive_events(
         .as_ref()
         .unwrap()
         .mod_revision;
-    assert_eq!(notification.revision, last);
+    assert_eq!(response.header.unwrap().revision, last);
     let pending = history
         .iter()
         .filter(|change| change.0 <= last && expected.wants(change));
@@ -420,9 +418,9 @@ proptest! {
     #[test]
     fn every_watcher_sees_every_event_once_and_in_order(
         steps in proptest::collection::vec(step(), 1..150),
-        has_revision_limit in proptest::bool::weighted(0.3),
+        has_large_revisions in proptest::bool::weighted(0.5),
     ) {
-        let mut simulation = Simulation::new(has_revision_limit);
+        let mut simulation = Simulation::new(has_large_revisions);
         for step in steps {
             simulation.run_step(step);
         }

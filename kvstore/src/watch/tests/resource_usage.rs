@@ -11,7 +11,7 @@ use testkit::request;
 use super::*;
 use crate::{
     backend::{Backend, BackendError, Batch, Bucket, View, Visit},
-    watch::chunk::LARGE_REVISION_ROWS,
+    mvcc::Event,
 };
 
 /// Tracks the reads from a backend.
@@ -217,8 +217,9 @@ fn run_after_reads(reads: &Arc<ReadTracker>, rows: usize, action: Box<dyn FnOnce
 
 #[test]
 fn a_large_revision_reaches_every_watcher_including_one_created_during_the_read() {
-    const KEYS: usize = 2 * LARGE_REVISION_ROWS;
+    const KEYS: usize = 2000;
     let (mut fixture, reads) = cold_fixture();
+    fixture.hub.stream_revisions_above(100 * size_of::<Event>());
     let key = |number: usize| format!("k{number:05}");
     (0..KEYS).for_each(|number| fixture.apply(&put(&key(number), "v")));
     fixture.store.flush().unwrap();
@@ -235,10 +236,10 @@ fn a_large_revision_reaches_every_watcher_including_one_created_during_the_read(
     let late = Arc::new(fixture.hub.open());
     let request = create(&ranges[3], revision);
     streams.push(late.clone());
-    // By then, the first read has given up and the filtered one has started.
+    // By then, the first read has given up and the scan has started.
     run_after_reads(
         &reads,
-        LARGE_REVISION_ROWS + 100,
+        200,
         Box::new(move || late.create(request, |_, _| Ok(()))),
     );
     for (stream, keys) in streams.iter().zip(ranges) {

@@ -134,7 +134,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
     /// Watches keys for changes after `revision`. The client must already have been identified. The changes end if it
     /// may not read the keys.
     pub fn changes(&self, key: Bytes, range_end: Bytes, revision: i64) -> Changes {
-        let stream = Arc::new(self.backend.watch_hub().open());
+        let stream = self.backend.watch_hub().open();
         let request = WatchCreateRequest {
             key,
             range_end,
@@ -143,27 +143,27 @@ impl<B: ServerBackend> Rpc<'_, B> {
         };
         stream.set_user(self.client.permission_holder());
         stream.create(request, |_, _| Ok(()));
-        Changes {
-            _registration: self.register_watch_stream(&stream),
-            stream,
-        }
+        Changes { stream }
     }
 }
 
 /// The events of a watched key or range.
 pub struct Changes {
-    stream: Arc<WatchStream>,
-    _registration: Arc<dyn Send + Sync>,
+    stream: WatchStream,
 }
 
 impl Changes {
-    /// Returns the next events, or `None` if they have been compacted, or cannot or may not be read.
+    /// Returns the next events, or `None` if the caller must read the current state instead: the events have been
+    /// compacted, belong to a large revision, or cannot or may not be read.
     pub async fn next(&mut self) -> Option<Arc<EventBatch>> {
         loop {
             match self.stream.next_or_broken().await?.content {
                 Content::Events { batch, .. } => return Some(batch),
                 Content::Created | Content::Progress => {}
-                Content::Compacted(_) | Content::Canceled | Content::Refused(_) => return None,
+                Content::Compacted(_)
+                | Content::Canceled
+                | Content::Refused(_)
+                | Content::LargeRevision(_) => return None,
             }
         }
     }

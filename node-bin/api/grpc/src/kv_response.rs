@@ -201,7 +201,7 @@ fn prepare(
 }
 
 /// Rejects a response that is too large for gRPC, with the same error as grpc-go.
-fn check_length(response: &StreamedResponse) -> Result<()> {
+pub(super) fn check_length(response: &StreamedResponse) -> Result<()> {
     let length = response.bytes_left();
     if length <= MAX_MESSAGE_BYTES {
         return Ok(());

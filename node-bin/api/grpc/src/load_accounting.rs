@@ -20,7 +20,7 @@ use kvstore::{
         v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest},
         v3lockpb::{LockRequest, UnlockRequest},
     },
-    watch::{Content, Notification},
+    watch::{Content, LargeMessage, Notification},
 };
 use tonic::Code;
 
@@ -68,13 +68,20 @@ impl<B> Rpc<'_, B> {
             while let Some((_, next_bytes)) = events.next_if(|(next, _)| *next == prefix) {
                 bytes += next_bytes;
             }
-            let mut source = Source::new(self.client.remote().ip(), method.index);
-            source.prefix.fill(prefix);
-            self.add_load(
-                &mut source,
-                sent_counts(bytes * (1 + notification.others.len())),
-            );
+            self.count_sent(method, prefix, bytes * (1 + notification.others.len()));
         }
+    }
+
+    /// Counts a message of a large revision under the group of its first key.
+    pub(super) fn count_large_message(&self, method: &MethodMetrics, message: &LargeMessage) {
+        let bytes = message.response.bytes_left() as usize;
+        self.count_sent(method, group(&message.first_key), bytes);
+    }
+
+    fn count_sent(&self, method: &MethodMetrics, prefix: &[u8], bytes: usize) {
+        let mut source = Source::new(self.client.remote().ip(), method.index);
+        source.prefix.fill(prefix);
+        self.add_load(&mut source, sent_counts(bytes));
     }
 
     #[inline]

@@ -125,7 +125,7 @@ impl WatchSeconds {
     pub fn sent(&self, notification: &Notification, elapsed: Duration) {
         let seconds = elapsed.as_secs_f64();
         match notification.content {
-            Content::Events { .. } => {
+            Content::Events { .. } | Content::LargeRevision(_) => {
                 self.events.record(seconds);
                 let count = notification.event_count().max(1);
                 self.event.record(seconds / count as f64);

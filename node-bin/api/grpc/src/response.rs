@@ -41,7 +41,7 @@ pub fn grpc(outcome: Result<Reply>) -> Response<ResponseBody> {
     let body = match outcome {
         Ok(Reply::One(message)) => ResponseBody::Message(message),
         Ok(Reply::Stream(messages)) => {
-            messages.allow_chunking();
+            messages.allow_chunking_above(0);
             ResponseBody::Stream(messages)
         }
         Err(error) => {
@@ -97,8 +97,7 @@ pub enum ResponseBody {
     Message(Bytes),
     /// Trailers with an OK status.
     Success,
-    /// The messages of a streaming RPC, followed by trailers with its final status. If a shutdown interrupts a stream
-    /// that has no natural end, such as a watch, the body fails with the `h2::Error` to reset the stream with.
+    /// The messages of a streaming RPC, followed by trailers with its final status.
     Stream(Box<ReplyStream>),
     /// Any other body: an HTTP endpoint's response, or a chunked gRPC message with its trailers.
     Http(axum::body::Body),
@@ -124,14 +123,6 @@ impl Body for ResponseBody {
             }
             ResponseBody::Stream(messages) => match ready!(messages.poll_next(cx)) {
                 Next::Messages(frames) => Frame::data(frames),
-                Next::End(Err(ServerError::Stopped)) if messages.is_open_ended => {
-                    *self = ResponseBody::Empty;
-                    // etcd closes the connection instead of sending trailers, and some clients resume a watch only if
-                    // it breaks off. This is the only reset that gRPC maps to `Unavailable`, like a lost connection.
-                    // RFC 9113 reserves it for unprocessed requests, but these streams are all safe to repeat.
-                    let reset = h2::Error::from(h2::Reason::REFUSED_STREAM);
-                    return Poll::Ready(Some(Err(axum::Error::new(reset))));
-                }
                 Next::End(outcome) => {
                     *self = ResponseBody::Empty;
                     Frame::trailers(outcome.map_or_else(error_trailers, |()| success()))

@@ -198,8 +198,7 @@ impl<B: ServerBackend> Services<B> {
                 }
             }
         };
-        let mut stream = ReplyStream::new(record, Arc::clone(method), run);
-        stream.is_open_ended = traffic != Traffic::Normal;
+        let stream = ReplyStream::new(record, Arc::clone(method), run);
         if let Some(account) = account {
             stream.set_account(account);
         }

@@ -2,10 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use kvstore::{
-    Operation, Request, Response, pb::etcdserverpb::ResponseHeader, quota::Quota,
-    watch::WatchStream,
-};
+use kvstore::{Operation, Request, Response, pb::etcdserverpb::ResponseHeader, quota::Quota};
 use node_admission::in_flight::{Account, InFlight};
 use node_config::version::Version;
 use node_member_core::{
@@ -113,6 +110,9 @@ impl<B: ServerBackend> Services<B> {
             prefix_metrics,
             tracer,
         } = controls;
+        backend
+            .watch_hub()
+            .stream_revisions_above(crate::watch::MAX_IN_MEMORY_REVISION_BYTES);
         Arc::new(Services {
             local_account: in_flight.local_account(),
             in_flight,
@@ -178,15 +178,6 @@ impl<'a, B: ServerBackend> Rpc<'a, B> {
             is_established: true,
             ..*self
         }
-    }
-
-    /// Lets the client port reset this RPC if it stalls while its watch stream keeps other watchers waiting. This lasts
-    /// until the returned guard is dropped.
-    pub(super) fn register_watch_stream(&self, stream: &Arc<WatchStream>) -> Arc<dyn Send + Sync> {
-        let stream = Arc::clone(stream);
-        let blocks_others = Arc::new(move || stream.blocks_others());
-        self.client.account().add_holder(&blocks_others);
-        blocks_others
     }
 
     /// Proposes the client's request and waits until this member has applied it.

@@ -7,18 +7,20 @@ mod send_buffer;
 
 use std::{
     marker::PhantomData,
-    pin::Pin,
+    pin::{Pin, pin},
     sync::{Arc, atomic::Ordering::Relaxed},
     task::{Context, Poll},
 };
 
 use bytes::{BufMut, Bytes, BytesMut};
+use futures_util::TryStreamExt;
 use node_admission::in_flight::{Account, Kind};
 use prost::Message;
 
 pub use self::send_buffer::Encode;
 use self::send_buffer::{AppendOutcome, SendBuffer};
 use super::{
+    chunked::ChunkedResponse,
     error::Result,
     frames::{self, RequestMessages},
     metrics::MethodMetrics,
@@ -133,7 +135,7 @@ impl<A: Message> Responses<A> {
         let mut remaining = length;
         while remaining > 0 {
             self.send_buffer.wait_until_empty().await;
-            let bytes = if self.send_buffer.may_split.load(Relaxed) {
+            let bytes = if self.send_buffer.may_split(length) {
                 remaining.min(account.chunk_bytes())
             } else {
                 remaining
@@ -151,6 +153,32 @@ impl<A: Message> Responses<A> {
         self.send_buffer.record_sent(1, length);
         Ok(())
     }
+
+    /// Like [`Self::send_chunked`], for a response that is read from the store.
+    pub(super) async fn send_from_store(
+        &self,
+        account: &Account,
+        chunks: ChunkedResponse,
+    ) -> Result<()> {
+        let length = chunks.length();
+        // The handler is not polled while the buffer is waiting for the client, so it must not ask for a permit then.
+        self.send_buffer.wait_until_empty().await;
+        if self.send_buffer.may_split(length) {
+            let mut chunks = pin!(chunks.into_framed_stream());
+            while let Some(chunk) = chunks.try_next().await? {
+                self.send_buffer.replace(chunk.into(), None).await?;
+                self.send_buffer.wait_until_empty().await;
+            }
+        } else {
+            let permit = account.acquire(Kind::Retained, length).await?;
+            let message = chunks.read_to_end().await?;
+            self.send_buffer
+                .replace(message.into(), Some(permit))
+                .await?;
+        }
+        self.send_buffer.record_sent(1, length);
+        Ok(())
+    }
 }
 
 /// The handler future of a streaming RPC.
@@ -162,8 +190,6 @@ pub struct ReplyStream {
     outcome: Result<()>,
     send_buffer: Arc<SendBuffer>,
     record: Record,
-    /// Whether the stream runs until its client cancels it, unlike a download such as a snapshot.
-    pub(super) is_open_ended: bool,
 }
 
 /// The next item from a streaming RPC.
@@ -195,7 +221,6 @@ impl ReplyStream {
             outcome: Ok(()),
             send_buffer,
             record,
-            is_open_ended: false,
         }
     }
 
@@ -204,10 +229,10 @@ impl ReplyStream {
         self.send_buffer.account.get_or_init(|| account);
     }
 
-    /// Allows a large response to be split across several `Next::Messages` items. Use this only if the HTTP body
-    /// forwards the bytes unchanged.
-    pub(super) fn allow_chunking(&self) {
-        self.send_buffer.may_split.store(true, Relaxed);
+    /// Allows a response of more than `bytes` to be split across several `Next::Messages` items. Its first item starts
+    /// with its prefix, and none of its items holds part of another response.
+    pub fn allow_chunking_above(&self, bytes: usize) {
+        self.send_buffer.max_whole_bytes.store(bytes, Relaxed);
     }
 
     /// Polls the handler until it has sent something or finished.

@@ -5,28 +5,34 @@
 //!
 //! Invariant: requests are read only while the stream's queue has room for their responses.
 
-use std::{iter, pin::pin, sync::Arc};
+use std::{iter, pin::pin};
 
 use bytes::{Bytes, BytesMut};
 use go_fmt::grpc_code_name;
 use kvstore::{
+    ApplyError, Reader,
     auth::{Access, Identity},
     pb::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse, watch_request::RequestUnion},
-    watch::{Content, MessageCursor, Notification, WatchMessage, WatchStream},
+    watch::{Content, LargeRevision, MessageCursor, Notification, WatchMessage, WatchStream},
 };
-use node_admission::in_flight::SMALL_BYTES;
+use node_admission::in_flight::{Kind, SMALL_BYTES};
 use node_member_core::backend::ServerBackend;
 use raft_node::Fault;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
+use tonic::Code;
 
 use super::{
+    chunked::ChunkedResponse,
     error::{Result, ServerError},
-    kv_response::max_unchunked_bytes,
+    kv_response::{check_length, max_unchunked_bytes},
     metrics::MethodMetrics,
     services::Rpc,
     stream::{Encode, Requests, Responses},
 };
 
+/// The events of a larger revision are read from the store as they are sent. This size fits the largest default request
+/// together with its previous value.
+pub const MAX_IN_MEMORY_REVISION_BYTES: usize = 4 << 20;
 /// Maximum number of messages to send before checking for client requests again.
 const MAX_MESSAGES_PER_ITERATION: usize = 256;
 /// Maximum jitter added to each stream's progress notification interval, as a fraction of the interval. The jitter
@@ -41,8 +47,7 @@ impl<B: ServerBackend> Rpc<'_, B> {
         mut requests: Requests<WatchRequest>,
         responses: Responses<WatchResponse>,
     ) -> Result<()> {
-        let stream = Arc::new(self.backend.watch_hub().open());
-        let _registration = self.register_watch_stream(&stream);
+        let stream = self.backend.watch_hub().open();
         let mut progress = self.progress_ticks();
         let mut is_receiving = true;
         // Polling a token takes its lock, so each stream uses its own child token.
@@ -136,7 +141,11 @@ impl<B: ServerBackend> Rpc<'_, B> {
             node_failpoints::reached("beforeSendWatchResponse").await;
             match &notification.content {
                 Content::Events { batch, .. } if is_large(batch.weight()) => {
-                    Box::pin(self.send_large(&notification, header, responses)).await?;
+                    Box::pin(self.send_large_batch(&notification, header, responses)).await?;
+                }
+                Content::LargeRevision(events) => {
+                    let send = Box::pin(self.send_large_revision(events, header, responses));
+                    send.await.map_err(resumable_error)?;
                 }
                 _ => {
                     let messages =
@@ -155,8 +164,8 @@ impl<B: ServerBackend> Rpc<'_, B> {
         Ok(())
     }
 
-    /// Sends a large notification to each of its watchers in chunks, at the pace at which the client reads.
-    async fn send_large(
+    /// Sends a large batch to each of its watchers in chunks, at the pace at which the client reads.
+    async fn send_large_batch(
         &self,
         notification: &Notification,
         header: ResponseHeader,
@@ -180,6 +189,29 @@ impl<B: ServerBackend> Rpc<'_, B> {
         Ok(())
     }
 
+    /// Sends a revision from the store, at the pace at which the client reads.
+    async fn send_large_revision(
+        &self,
+        events: &LargeRevision,
+        header: ResponseHeader,
+        responses: &Responses<WatchResponse>,
+    ) -> Result<()> {
+        let account = self.client.account();
+        let fragment_bytes = self.services.options.receive_max;
+        let mut rest = Some(events.clone());
+        while let Some(events) = rest {
+            let plan = move |reader: &Reader| events.message(reader, &header, fragment_bytes);
+            let message = self.read_with_permit(plan).await?;
+            check_length(&message.response)?;
+            self.count_large_message(responses.method(), &message);
+            rest = message.rest;
+            let permit = account.charge(Kind::Retained, 0);
+            let chunks = ChunkedResponse::new(message.response, permit, self.backend.offload());
+            responses.send_from_store(account, *chunks).await?;
+        }
+        Ok(())
+    }
+
     fn progress_ticks(&self) -> Interval {
         let interval = self.services.options.watch_progress_interval;
         let interval = interval.mul_f64(1.0 + PROGRESS_JITTER * rand::random::<f64>());
@@ -196,6 +228,19 @@ impl Encode for WatchMessage<'_> {
 
     fn encode(&self, buf: &mut BytesMut) {
         WatchMessage::encode(self, buf);
+    }
+}
+
+/// Converts an error of the store into one after which the client resumes the stream's watches.
+fn resumable_error(error: ServerError) -> ServerError {
+    match error {
+        ServerError::Apply(ApplyError::Compacted) => ServerError::Grpc(
+            Code::Unavailable,
+            "etcdserver: the watch events were compacted because the client read them too slowly"
+                .into(),
+        ),
+        ServerError::Apply(ApplyError::Backend(_)) => Fault::Damaged.into(),
+        error => error,
     }
 }
 

@@ -179,7 +179,15 @@ async fn handle<B: ServerBackend>(
         }
         Ok((MaybeChunked::Complete(Reply::Stream(reply)), account)) => {
             let offload = services.backend.offload();
-            response::stream(method.response, reply, error_format, offload, account).await
+            response::stream(
+                method.response,
+                reply,
+                error_format,
+                offload,
+                account,
+                is_chunked,
+            )
+            .await
         }
         Err(error) if is_stream_open => error_format.stream_response(&error),
         Err(error) => error_format.unary_response(&error),

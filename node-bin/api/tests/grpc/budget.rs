@@ -14,7 +14,6 @@ use kvstore::pb::etcdserverpb::{
 };
 use node_admission::in_flight::{InFlightOptions, Kind, Permit};
 use node_api::grpc::frames;
-use node_member_core::backend::ServerBackend;
 use testkit::request;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -338,9 +337,8 @@ async fn a_stalled_watch_stream_is_reset_only_when_others_wait_for_memory() {
 }
 
 #[tokio::test]
-async fn a_stalled_watcher_holding_a_large_revision_is_reset_when_another_waits() {
-    let server = Server::with_small_budget(NEVER, SHORT_TIMEOUT).await;
-    server.member.watch_hub().limit_revisions(6_000_000);
+async fn a_stalled_watcher_of_a_large_revision_holds_little_memory_and_delays_nobody() {
+    let server = Server::with_small_budget(NEVER, NEVER).await;
     let client = server.client().await;
     let mut watches = Vec::new();
     for (key, end) in [("a", "b"), ("b", "c")] {
@@ -360,9 +358,10 @@ async fn a_stalled_watcher_holding_a_large_revision_is_reset_when_another_waits(
     read(&mut watches[1].0, 50 * large_value().len())
         .await
         .unwrap();
-    let stalled = &mut watches[0].1;
-    let reset = timeout(TIMEOUT, std::future::poll_fn(|cx| stalled.poll_reset(cx)));
-    assert_eq!(reset.await.unwrap().unwrap(), Reason::INTERNAL_ERROR);
+    assert!(server.in_flight("bytes", "answer") < 1 << 20);
+    read(&mut watches[0].0, 50 * large_value().len())
+        .await
+        .unwrap();
     drop(watches);
     server.stop_when_drained().await;
 }

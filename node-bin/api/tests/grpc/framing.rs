@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use h2::{
-    Reason, SendStream,
+    SendStream,
     client::{ResponseFuture, SendRequest},
 };
 use kvstore::{
@@ -219,17 +219,13 @@ async fn shutdown_resets_a_watch_after_sending_flow_controlled_responses() {
     }
     server.stop.cancel();
     let mut received = Vec::new();
-    let error = loop {
-        match timeout(TIMEOUT, body.data()).await.unwrap().unwrap() {
-            Ok(data) => {
-                let _ = body.flow_control().release_capacity(data.len());
-                received.extend(data);
-            }
-            Err(error) => break error,
-        }
-    };
-    assert!(error.is_reset());
-    assert_eq!(error.reason(), Some(Reason::REFUSED_STREAM));
+    while let Some(data) = timeout(TIMEOUT, body.data()).await.unwrap() {
+        let data = data.unwrap();
+        let _ = body.flow_control().release_capacity(data.len());
+        received.extend(data);
+    }
+    // After a reset, gRPC's C core would drop the responses that its application has not read yet.
+    assert_eq!(body.trailers().await.unwrap().unwrap()["grpc-status"], "14");
     let mut received = Bytes::from(received);
     let responses = std::iter::from_fn(|| frames::split_first(&mut received));
     let events = responses.map(|message| WatchResponse::decode(message).unwrap().events.len());

@@ -148,7 +148,7 @@ async fn a_shutdown_closes_a_renewal_stream_between_renewals() {
     server.stop.cancel();
     assert_eq!(renewals.message().await.unwrap().unwrap().ttl, 100);
     let status = renewals.message().await.unwrap_err();
-    assert!(super::is_shutdown_reset(&status), "{status:?}");
+    assert!(super::is_shutdown_status(&status), "{status:?}");
     server.stop().await;
 }
 

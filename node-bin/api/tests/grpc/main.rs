@@ -24,7 +24,7 @@ mod streams;
 mod transactions;
 mod watch;
 
-use std::{error::Error, net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::routing::get;
 use futures_util::Stream;
@@ -285,11 +285,9 @@ impl Client {
     }
 }
 
-/// Whether a stream failed with the reset that a shutdown sends.
-fn is_shutdown_reset(status: &Status) -> bool {
-    let mut causes = std::iter::successors(status.source(), |&error| error.source());
-    let reset = causes.find_map(|error| error.downcast_ref::<h2::Error>());
-    reset.and_then(h2::Error::reason) == Some(h2::Reason::REFUSED_STREAM)
+/// Whether a stream ended with the status that a shutdown sends.
+fn is_shutdown_status(status: &Status) -> bool {
+    (status.code(), status.message()) == (Code::Unavailable, "etcdserver: server stopped")
 }
 
 /// Returns the code and message of a failed RPC.

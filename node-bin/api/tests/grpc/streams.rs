@@ -186,6 +186,6 @@ async fn a_health_watch_reports_each_change() {
     assert_eq!(statuses.message().await.unwrap().unwrap().status, 2);
     server.stop.cancel();
     let status = statuses.message().await.unwrap_err();
-    assert!(super::is_shutdown_reset(&status), "{status:?}");
+    assert!(super::is_shutdown_status(&status), "{status:?}");
     server.stop().await;
 }

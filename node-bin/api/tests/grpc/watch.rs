@@ -127,7 +127,7 @@ async fn a_stream_without_watches_stays_open_after_the_last_request() {
     watcher.requests = mpsc::channel(1).0;
     server.stop().await;
     let status = watcher.message().await.unwrap_err();
-    assert!(super::is_shutdown_reset(&status), "{status:?}");
+    assert!(super::is_shutdown_status(&status), "{status:?}");
 }
 
 #[tokio::test]
@@ -481,6 +481,6 @@ async fn shutdown_sends_a_progress_notification_to_a_watcher_behind_the_compacti
     );
     assert_eq!(progress.header.unwrap().revision, revision);
     let status = watcher.message().await.unwrap_err();
-    assert!(super::is_shutdown_reset(&status), "{status:?}");
+    assert!(super::is_shutdown_status(&status), "{status:?}");
     server.stop().await;
 }

@@ -39,12 +39,9 @@ const MIN_DISK_STALL: Duration = Duration::from_secs(1);
 /// Each Raft buffer is limited to `1 / RAFT_BUFFER_DIVISOR` of the container's memory, but never to less than
 /// `MIN_RAFT_BUFFER_BYTES`.
 const RAFT_BUFFER_DIVISOR: u64 = 16;
-const MIN_RAFT_BUFFER_BYTES: u64 = 16 << 20;
+const MIN_RAFT_BUFFER_BYTES: u64 = 8 << 20;
 /// Watcher queues may hold an additional `1 / WATCH_QUEUE_DIVISOR` of the in-flight budget.
 const WATCH_QUEUE_DIVISOR: usize = 8;
-/// The watched events of one revision may use `1 / REVISION_EVENTS_DIVISOR` of the memory limit. The rest must hold the
-/// key index and the delete that caused them.
-const REVISION_EVENTS_DIVISOR: u64 = 3;
 
 /// Builds the WAL settings.
 pub(super) fn log_options(config: &Config, recorder: SharedRecorder) -> DurableLogOptions {
@@ -119,6 +116,7 @@ pub(super) fn node_config(config: &Config, ids: Metadata, recorder: SharedRecord
         // the memory limit.
         node.snapshot_bytes = buffer_bytes.min(node.snapshot_bytes);
         node.catch_up_bytes = (buffer_bytes / 2).min(node.catch_up_bytes);
+        node.follower_bytes_max = 2 * buffer_bytes;
         for bytes in [
             &mut node.inbox_bytes_max,
             &mut node.wal_backlog_bytes_max,
@@ -162,10 +160,6 @@ pub(super) fn services(
     member
         .watch_hub
         .limit_queues(in_flight.bytes / WATCH_QUEUE_DIVISOR);
-    if let Some(limit) = memory::limit() {
-        let bytes = usize::try_from(limit / REVISION_EVENTS_DIVISOR).unwrap_or(usize::MAX);
-        member.watch_hub.limit_revisions(bytes);
-    }
     tracing::info!(
         max_in_flight_bytes = in_flight.bytes,
         "limiting the memory for in-flight requests and responses"

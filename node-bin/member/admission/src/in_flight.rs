@@ -21,7 +21,7 @@ mod window;
 use std::{
     net::{Ipv4Addr, SocketAddr},
     sync::{
-        Arc, Weak,
+        Arc,
         atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
@@ -35,7 +35,6 @@ use transport_core::metrics::{Counter, SharedRecorder};
 use self::{
     metrics::LogRateLimiter,
     semaphore::{Limits, Semaphore},
-    stall::BlocksOthers,
     window::Window,
 };
 pub use self::{
@@ -234,7 +233,6 @@ impl InFlight {
             held: Default::default(),
             start_tags: Default::default(),
             progress: TransferProgress::default(),
-            holders: Mutex::default(),
         }))
     }
 
@@ -271,8 +269,6 @@ struct AccountState {
     /// and one for large requests.
     start_tags: [[AtomicU64; 2]; KINDS.len()],
     progress: TransferProgress,
-    /// See [`Account::add_holder`].
-    holders: Mutex<Vec<Weak<BlocksOthers>>>,
 }
 
 impl Account {

@@ -25,7 +25,7 @@ use tokio::{
     runtime::{Builder, Handle, Runtime},
     sync::{OwnedSemaphorePermit, Semaphore},
     task::JoinHandle,
-    time::timeout,
+    time::{sleep, timeout},
 };
 use tokio_util::task::AbortOnDropHandle;
 
@@ -41,6 +41,8 @@ const WATCH_THREADS: usize = 2;
 const DISK_THREAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bytes that a read may scan before it counts as long; about 1 ms of work.
 const SHORT_READ_BYTES: usize = 1 << 20;
+/// tokio ends a blocking thread that has been idle for 10 s. Work at this interval keeps one thread of a pool, but not two.
+const KEEP_THREAD_INTERVAL: Duration = Duration::from_secs(6);
 
 /// A runtime for long computations. Dropping it does not wait for them.
 pub struct Offload {
@@ -74,6 +76,9 @@ impl Offload {
             .max_blocking_threads(cores)
             .on_thread_start(node_host::threads::lower_priority)
             .build()?;
+        for pool in [&runtime, &bulk] {
+            runtime.spawn(keep_blocking_thread(pool.handle().clone()));
+        }
         Ok(Offload::with_handles(
             runtime.handle().clone(),
             bulk.handle().clone(),
@@ -260,6 +265,14 @@ impl Drop for Offload {
     }
 }
 
+/// Keeps a thread in this runtime's blocking pool, until the future is dropped. If a container has used up its tasks, tokio
+/// queues blocking work for the threads that a pool has, but panics if it has none.
+pub async fn keep_blocking_thread(runtime: Handle) {
+    while runtime.spawn_blocking(|| ()).await.is_ok() {
+        sleep(KEEP_THREAD_INTERVAL).await;
+    }
+}
+
 /// Waits for a task, and aborts it when this future is dropped.
 pub async fn joined<T>(task: JoinHandle<T>) -> Result<T> {
     let outcome = AbortOnDropHandle::new(task).await;
@@ -432,7 +445,7 @@ mod tests {
         }
         assert_eq!(timeout(DEADLINE, offload.compute(|| 7)).await, Ok(Ok(7)));
         // The tasks of the canceled requests finish in the background.
-        while offload.disk.runtime.metrics().num_alive_tasks() > 0 {
+        while offload.disk.runtime.metrics().num_alive_tasks() > offload.runtimes.len() {
             tokio::task::yield_now().await;
         }
         drop(release_tx);

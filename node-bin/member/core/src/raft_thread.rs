@@ -42,6 +42,10 @@ impl RaftThread {
     pub fn start(network: &PeerNetwork) -> io::Result<RaftThread> {
         let uses_sockets = network.accepted.is_none() || network.connector.uses_sockets();
         let runtime = RaftRuntime::start(uses_sockets)?;
+        let handle = runtime.handle();
+        handle.spawn(node_admission::offload::keep_blocking_thread(
+            handle.clone(),
+        ));
         Ok(RaftThread { runtime })
     }
 

@@ -21,7 +21,6 @@ mod tunnel;
 pub mod unused;
 pub mod values;
 pub mod warn;
-pub mod watch;
 pub mod wrap;
 
 use std::{env, ffi::OsStr, io, path::PathBuf};

@@ -17,7 +17,6 @@ use node_cli::{
     names::escaped,
     output::pluralize,
     password::Input,
-    watch::oversized_revision,
 };
 use node_client::{Client, Watch};
 use serde_json::{Value, json};
@@ -83,7 +82,7 @@ pub(super) async fn list(connection: &Connection) -> Result<Diagnosis, ToolError
     let mut prefixes = ChangeCounts::default();
     let mut keys = ChangeCounts::default();
     let mut changes = 0;
-    let (first, last, skipped) = read_changes(&client, newest, |kv| {
+    let (first, last) = read_changes(&client, newest, |kv| {
         let bytes = kv.key.len() + kv.value.len();
         prefixes.add(group(&kv.key), bytes);
         keys.add(&kv.key, bytes);
@@ -96,17 +95,11 @@ pub(super) async fn list(connection: &Connection) -> Result<Diagnosis, ToolError
     );
     let prefixes = prefixes.append_table("prefix", changes, &mut text);
     let keys = keys.append_table("key", changes, &mut text);
-    if changes == 0 && skipped.is_empty() {
+    if changes == 0 {
         text = "The history contains no changes.".into();
-    }
-    for revision in &skipped {
-        text += &format!(
-            "\nRevision {revision} is not counted, because it deleted more keys than the member can report.\n"
-        );
     }
     let json = json!({
         "first_revision": first, "last_revision": last, "changes": changes, "prefixes": prefixes, "keys": keys,
-        "skipped_revisions": skipped,
     });
     Ok(Diagnosis {
         text,
@@ -115,13 +108,12 @@ pub(super) async fn list(connection: &Connection) -> Result<Diagnosis, ToolError
     })
 }
 
-/// Reports each change up to revision `newest`. Returns the first and last revisions read, and those in between that
-/// were too large to read.
+/// Reports each change up to revision `newest`. Returns the first and last revisions read.
 async fn read_changes(
     client: &Client,
     newest: i64,
     mut on_change: impl FnMut(&KeyValue),
-) -> Result<(i64, i64, Vec<i64>), ToolError> {
+) -> Result<(i64, i64), ToolError> {
     let watch_from = |start_revision| {
         let request = WatchCreateRequest {
             key: "\0".into(),
@@ -135,7 +127,6 @@ async fn read_changes(
     let mut first = (newest - REVISIONS + 1).max(2);
     let mut watch = watch_from(first);
     let mut last = first - 1;
-    let mut skipped = Vec::new();
     while last < newest {
         watch.created().await?;
         // After a compaction or a restore, the newest revision may have no event.
@@ -144,10 +135,8 @@ async fn read_changes(
         };
         let response = response?;
         if response.compact_revision > last {
-            match oversized_revision(client, b"\0", &response).await? {
-                Some(revision) => skipped.push(revision),
-                None if last < first => first = response.compact_revision,
-                None => {}
+            if last < first {
+                first = response.compact_revision;
             }
             watch = watch_from(response.compact_revision);
             last = response.compact_revision - 1;
@@ -164,5 +153,5 @@ async fn read_changes(
             }
         }
     }
-    Ok((first, last, skipped))
+    Ok((first, last))
 }

@@ -14,7 +14,6 @@ use kvstore::pb::{
 use node_cli::{
     failure::{Failure, Outcome},
     progress::{self, note},
-    watch::oversized_revision,
 };
 use node_client::{Client, Error, Watch, keys::OPEN_END};
 use tokio::time::sleep;
@@ -158,15 +157,6 @@ async fn scan(
                 return Ok(oldest);
             }
         };
-        let oversized = oversized_revision(&cx.client, key, &cancel_response);
-        if let Some(revision) = cx.connection.with_idle_timeout(oversized).await? {
-            let message = format!(
-                "cannot read the history: revision {revision} deleted more keys than the member can report. To restore \
-                 them, add --rev {}. To search for other deletions, use a longer --prefix",
-                revision - 1
-            );
-            return Err(Failure::new(1, message));
-        }
         // The compaction revision is reported only when a watch is canceled.
         if cancel_response.compact_revision <= oldest {
             let reason = match &*cancel_response.cancel_reason {

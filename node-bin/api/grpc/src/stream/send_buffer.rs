@@ -8,7 +8,7 @@ use std::{
     iter::Peekable,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicUsize, Ordering::Relaxed},
     },
 };
 
@@ -58,8 +58,8 @@ pub(super) struct SendBuffer {
     pub(super) method: Arc<MethodMetrics>,
     /// The memory budget account. It is set if the stream must obtain a permit before it encodes a response.
     pub(super) account: OnceLock<Account>,
-    /// Whether the buffer may end in the middle of a message.
-    pub(super) may_split: AtomicBool,
+    /// The buffer may end in the middle of a message that is longer than this.
+    pub(super) max_whole_bytes: AtomicUsize,
     /// The size of the responses that were sent since this was last reset.
     pub(super) sent_bytes: AtomicUsize,
 }
@@ -91,9 +91,13 @@ impl SendBuffer {
             space_available: Notify::new(),
             method,
             account: OnceLock::new(),
-            may_split: AtomicBool::new(false),
+            max_whole_bytes: AtomicUsize::new(usize::MAX),
             sent_bytes: AtomicUsize::new(0),
         }
+    }
+
+    pub(super) fn may_split(&self, length: usize) -> bool {
+        length > self.max_whole_bytes.load(Relaxed)
     }
 
     /// Records responses and their total size.

@@ -12,6 +12,7 @@ use super::to_json::{Malformed, begin_field, end_message, write_field};
 const MAX_FIELD_HEADER_BYTES: usize = 15;
 
 /// The state of a conversion.
+#[derive(Default)]
 pub(super) struct Converter {
     /// The stack of messages being converted, outermost first.
     stack: Vec<OpenMessage>,

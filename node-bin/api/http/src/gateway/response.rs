@@ -1,7 +1,8 @@
 //! Gateway responses: a single JSON document for a unary RPC, or one line per message for a streaming RPC.
 //!
 //! Invariant: each line is a separate HTTP chunk, because clients parse chunk by chunk. For the same reason, a unary
-//! response is a single chunk, unless the memory budget has no room to spare for it.
+//! response is a single chunk. The exception is a large response or revision for which the memory budget has no room to
+//! spare.
 
 use std::future::poll_fn;
 
@@ -13,7 +14,7 @@ use futures_util::{
 };
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use node_admission::{
-    in_flight::{Account, Kind},
+    in_flight::{Account, Kind, Permit},
     offload::{Converters, Offload},
 };
 use node_go::http::{JSON, build_response};
@@ -22,6 +23,7 @@ use node_grpc::{
     error::ServerError,
     frames::{self, PREFIX_BYTES},
     stream::{Next, ReplyStream},
+    watch::MAX_IN_MEMORY_REVISION_BYTES,
 };
 use node_schema::Message;
 use tonic::Code;
@@ -31,6 +33,9 @@ use super::{MAX_INLINE_BYTES, converter::Converter, errors::ErrorFormat, to_json
 /// Maximum size of a unary response that has a `Content-Length`, as in Go. A larger one is sent as a single chunk,
 /// because HTTP libraries pass a chunk to the application in one piece, but other bodies as they arrive.
 const MAX_UNCHUNKED_BYTES: usize = 2048;
+
+const LINE_START: &[u8] = b"{\"result\":";
+const LINE_END: &[u8] = b"}\n";
 
 /// Estimates a message's size as JSON, allowing a third for base64 and some more for field names.
 fn estimate_json_bytes(message_bytes: usize) -> usize {
@@ -73,41 +78,54 @@ pub(crate) async fn coalesced(
     chunks: ChunkedResponse,
     account: &Account,
 ) -> Result<Response<Body>, ServerError> {
-    let mut permit = account.charge(Kind::Retained, 0);
-    let mut reserve = |json: &mut Vec<u8>, capacity: usize| {
-        let has_capacity = account.can_spare(capacity - json.capacity());
-        if has_capacity {
-            permit.resize(capacity);
-            json.reserve_exact(capacity - json.len());
-        }
-        has_capacity
-    };
-    let mut json = Vec::new();
-    if !reserve(&mut json, estimate_json_bytes(chunks.length())) {
+    let Some(mut joined) = Joined::new(account, chunks.length()) else {
         return Ok(incremental(message, chunks));
-    }
+    };
     let mut rest = json_chunks(message, chunks).boxed().fuse();
-    let mut overflow_chunk = None;
-    while let Some(chunk) = rest.try_next().await? {
-        // The estimate is too low for small keys and values.
-        let length = json.len() + chunk.len();
-        if length > json.capacity() && !reserve(&mut json, length + length / 4) {
-            overflow_chunk = Some(chunk);
-            break;
-        }
-        json.extend_from_slice(&chunk);
+    while let Some(chunk) = rest.try_next().await?
+        && joined.push(&chunk)
+    {}
+    let first = stream::once(async { Ok(joined.finish().into()) });
+    Ok(chunked(first.chain(rest)))
+}
+
+/// Pieces of JSON that are joined into one HTTP chunk.
+struct Joined {
+    json: Vec<u8>,
+    permit: Permit,
+}
+
+impl Joined {
+    /// Makes room for a message of this length, if the memory budget can spare it.
+    fn new(account: &Account, message_bytes: usize) -> Option<Joined> {
+        let capacity = estimate_json_bytes(message_bytes);
+        account.can_spare(capacity).then(|| Joined {
+            permit: account.charge(Kind::Retained, capacity),
+            json: Vec::with_capacity(capacity),
+        })
     }
-    json.shrink_to_fit();
-    let first = stream::once(async move {
-        // From here on, the client port charges the budget for the chunk.
-        drop(permit);
-        Ok(json.into())
-    });
-    Ok(chunked(
-        first
-            .chain(stream::iter(overflow_chunk.map(Ok)))
-            .chain(rest),
-    ))
+
+    /// Appends a piece, and returns whether the budget can spare the room for more.
+    fn push(&mut self, piece: &[u8]) -> bool {
+        let length = self.json.len() + piece.len();
+        let mut has_room = true;
+        // The estimate is too low for small keys and values.
+        if length > self.json.capacity() {
+            let growth = piece.len() + length / 4;
+            has_room = self.permit.account().can_spare(growth);
+            self.json
+                .reserve_exact(if has_room { growth } else { piece.len() });
+            self.permit.resize(self.json.capacity());
+        }
+        self.json.extend_from_slice(piece);
+        has_room
+    }
+
+    /// Returns the chunk. From here on, the client port charges the budget for it.
+    fn finish(mut self) -> Vec<u8> {
+        self.json.shrink_to_fit();
+        self.json
+    }
 }
 
 /// Builds the response for a unary RPC whose message is read in chunks. An error aborts the body, because the HTTP
@@ -134,14 +152,16 @@ fn chunked(
 }
 
 /// Builds the response for a streaming RPC. It waits for the first message, because a failure before that has to be
-/// reported in the HTTP status.
+/// reported in the HTTP status. `is_chunked` is as for [`unary`].
 pub(crate) async fn stream(
     message: &'static Message,
     mut reply: Box<ReplyStream>,
     error_format: ErrorFormat,
     offload: &Offload,
     account: Account,
+    is_chunked: bool,
 ) -> Response<Body> {
+    reply.allow_chunking_above(MAX_IN_MEMORY_REVISION_BYTES);
     let frames = match poll_fn(|cx| reply.poll_next(cx)).await {
         Next::Messages(frames) => frames,
         Next::End(Ok(())) => {
@@ -153,6 +173,8 @@ pub(crate) async fn stream(
         message,
         reply,
         frames,
+        long_line: None,
+        is_chunked,
         account,
         converters: offload.converters().clone(),
     };
@@ -160,6 +182,8 @@ pub(crate) async fn stream(
         let mut lines = lines?;
         let (line, rest) = match lines.next().await {
             Ok(line) => (line?, Some(lines)),
+            // An error line would become part of the unfinished one.
+            Err(error) if lines.long_line.is_some() => return Some((Err(error), None)),
             Err(error) => (error_format.error_line(&error), None),
         };
         Some((Ok(line.into()), rest))
@@ -185,22 +209,34 @@ struct Lines {
     reply: Box<ReplyStream>,
     /// Messages that have not been written yet, each with its gRPC prefix.
     frames: Bytes,
+    /// The line that has been written in part.
+    long_line: Option<LongLine>,
+    is_chunked: bool,
     account: Account,
     converters: Converters,
 }
 
+/// A line whose message arrives in pieces.
+struct LongLine {
+    converter: Converter,
+    /// Number of bytes of the message that have yet to be converted.
+    remaining: usize,
+}
+
 impl Lines {
-    /// Returns the next line, or `None` if the RPC has completed successfully.
+    /// Returns the next line or piece of a long line, or `None` if the RPC has completed successfully.
     async fn next(&mut self) -> Result<Option<Vec<u8>>, ServerError> {
-        if self.frames.is_empty() {
-            match poll_fn(|cx| self.reply.poll_next(cx)).await {
-                Next::Messages(frames) => self.frames = frames,
-                Next::End(outcome) => return outcome.map(|()| None),
-            }
+        if self.long_line.is_some() {
+            return self.continue_long_line().await.map(Some);
         }
-        let result = frames::split_first(&mut self.frames).ok_or(to_json::Malformed);
+        if !self.fill().await? {
+            return Ok(None);
+        }
+        let Some(result) = frames::split_first(&mut self.frames) else {
+            let start = Box::pin(self.start_long_line()).await;
+            return start.map(Some).inspect_err(|_| self.long_line = None);
+        };
         let message = self.message;
-        let result = result.map_err(internal_error)?;
         let size = result.len();
         let convert = move || result_line(message, &result).map_err(internal_error);
         if size <= MAX_INLINE_BYTES {
@@ -211,14 +247,63 @@ impl Lines {
         let _permit = self.account.charge(Kind::Response, size);
         self.converters.run(convert).await?.map(Some)
     }
+
+    /// Returns as much of a long line as belongs in its first chunk.
+    async fn start_long_line(&mut self) -> Result<Vec<u8>, ServerError> {
+        self.frames.advance(1);
+        let length = self.frames.get_u32() as usize;
+        self.long_line = Some(LongLine {
+            converter: Converter::new(self.message, length),
+            remaining: length,
+        });
+        let mut piece = [LINE_START, &self.continue_long_line().await?].concat();
+        let joined = self.is_chunked.then(|| Joined::new(&self.account, length));
+        let Some(mut joined) = joined.flatten() else {
+            return Ok(piece);
+        };
+        while joined.push(&piece) && self.long_line.is_some() {
+            piece = self.continue_long_line().await?;
+        }
+        Ok(joined.finish())
+    }
+
+    /// Waits until `frames` holds something. Returns `false` if the RPC has completed successfully.
+    async fn fill(&mut self) -> Result<bool, ServerError> {
+        if self.frames.is_empty() {
+            match poll_fn(|cx| self.reply.poll_next(cx)).await {
+                Next::Messages(frames) => self.frames = frames,
+                Next::End(outcome) => return outcome.map(|()| false),
+            }
+        }
+        Ok(true)
+    }
+
+    /// Converts the next piece of a long line.
+    async fn continue_long_line(&mut self) -> Result<Vec<u8>, ServerError> {
+        self.fill().await?.ok_or(ServerError::Canceled)?;
+        let piece = std::mem::take(&mut self.frames);
+        let line = self.long_line.as_mut().ok_or(ServerError::Canceled)?;
+        let mut converter = std::mem::take(&mut line.converter);
+        line.remaining -= piece.len();
+        let _permit = self.account.charge(Kind::Response, piece.len());
+        let convert = move || (converter.convert(&piece), converter);
+        let (json, converter) = self.converters.run(convert).await?;
+        line.converter = converter;
+        let mut json = json.map_err(internal_error)?;
+        if line.remaining == 0 {
+            json.extend_from_slice(LINE_END);
+            self.long_line = None;
+        }
+        Ok(json)
+    }
 }
 
 /// Converts one message of a streaming response.
 fn result_line(message: &Message, result: &[u8]) -> Result<Vec<u8>, to_json::Malformed> {
     let mut line = Vec::with_capacity(estimate_json_bytes(result.len()));
-    line.extend_from_slice(b"{\"result\":");
+    line.extend_from_slice(LINE_START);
     to_json::write(message, result, &mut line)?;
-    line.extend_from_slice(b"}\n");
+    line.extend_from_slice(LINE_END);
     Ok(line)
 }
 
@@ -279,7 +364,15 @@ mod tests {
             ..Default::default()
         };
         let reply = reply_stream(ids.iter().map(keep_alive_response).collect(), outcome);
-        stream(message, reply, ErrorFormat::default(), &offload, account).await
+        stream(
+            message,
+            reply,
+            ErrorFormat::default(),
+            &offload,
+            account,
+            true,
+        )
+        .await
     }
 
     fn account() -> Account {
@@ -322,7 +415,15 @@ mod tests {
         let message = method("watch").unwrap().response;
         let reply = reply_stream(responses.into(), Ok(()));
         let error_format = ErrorFormat::default();
-        let response = stream(message, reply, error_format, &offload, account.clone()).await;
+        let response = stream(
+            message,
+            reply,
+            error_format,
+            &offload,
+            account.clone(),
+            true,
+        )
+        .await;
 
         let mut body = response.into_body();
         let first = body.frame().await.unwrap().unwrap();

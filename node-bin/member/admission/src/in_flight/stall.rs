@@ -2,7 +2,7 @@
 
 use std::{
     pin::Pin,
-    sync::{Arc, Weak, atomic::AtomicU64},
+    sync::atomic::AtomicU64,
     task::{Context, Poll, ready},
 };
 
@@ -12,32 +12,6 @@ use super::{Account, MEMORY_KINDS};
 
 /// Number of progress checks per stall timeout.
 const CHECKS_PER_TIMEOUT: u32 = 6;
-/// Number of checks after which a client has stalled if others only wait for memory that it holds outside the budget.
-/// With the default timeout, this is 10 s.
-const HOLDER_CHECKS: u32 = 20;
-
-/// Returns whether others are waiting for memory that a request holds outside the budget.
-pub(super) type BlocksOthers = dyn Fn() -> bool + Send + Sync;
-
-impl Account {
-    /// Includes a request that holds memory outside the budget in stall detection, until `blocks_others` is dropped.
-    /// The request cannot detect a stall itself, because it is not polled while its client is not reading.
-    pub fn add_holder(&self, blocks_others: &Arc<impl Fn() -> bool + Send + Sync + 'static>) {
-        let mut holders = self.0.holders.lock();
-        if holders.len() == holders.capacity() {
-            holders.retain(|holder| holder.strong_count() > 0);
-        }
-        holders.push(Arc::downgrade(blocks_others) as Weak<BlocksOthers>);
-    }
-
-    fn blocks_others(&self) -> bool {
-        let holders = self.0.holders.lock();
-        holders
-            .iter()
-            .filter_map(Weak::upgrade)
-            .any(|blocks_others| blocks_others())
-    }
-}
 
 /// A connection's progress counters. They distinguish a stalled request from one that is queued behind others on the
 /// same connection.
@@ -107,12 +81,7 @@ impl Stall {
             let previous_shortages = std::mem::replace(&mut monitor.shortages, shortages());
             let has_waiters = previous_shortages != monitor.shortages
                 || semaphores().any(|semaphore| semaphore.has_waiters());
-            // A connection can have many holders and many stalled requests, so ask only once per timeout.
-            let should_check_holders = monitor.checks >= HOLDER_CHECKS
-                && (monitor.checks - HOLDER_CHECKS).is_multiple_of(CHECKS_PER_TIMEOUT);
-            if monitor.checks >= CHECKS_PER_TIMEOUT && has_waiters
-                || should_check_holders && account.blocks_others()
-            {
+            if monitor.checks >= CHECKS_PER_TIMEOUT && has_waiters {
                 budget.stalls.increment(1);
                 if budget.stall_log_limiter.should_log() {
                     tracing::warn!(remote = %account.0.remote, "a client has stalled while others wait; ending its call");

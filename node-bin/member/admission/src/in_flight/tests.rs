@@ -1,6 +1,6 @@
 //! Tests of the in-flight budget, driven through its accounts.
 
-use std::{future::poll_fn, pin::pin, sync::atomic::AtomicBool};
+use std::{future::poll_fn, pin::pin};
 
 use futures_util::FutureExt;
 use node_member_error::ServerError;
@@ -143,34 +143,6 @@ async fn a_client_stalls_only_if_it_makes_no_progress_while_others_wait() {
     assert!(!stalls_within(10 * stall_timeout, &|| None).await);
     assert!(!stalls_within(stall_timeout - stall_timeout / 10, &|| Some(1)).await);
     assert!(stalls_within(stall_timeout / 5, &|| Some(1)).await);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_client_holding_memory_stalls_only_if_it_blocks_others_without_progress() {
-    let second = Duration::from_secs(1);
-    let [holder, other] = accounts();
-    let is_blocking = Arc::new(AtomicBool::new(false));
-    let blocks_others = Arc::new({
-        let is_blocking = is_blocking.clone();
-        move || is_blocking.load(Relaxed)
-    });
-    holder.add_holder(&blocks_others);
-    let stalls_within = async |account, duration, progress: &dyn Fn() -> u64| {
-        let mut stall = Stall::default();
-        let stalled = poll_fn(|cx| stall.poll(account, Some(progress()), cx));
-        timeout(duration, stalled).await.is_ok()
-    };
-    assert!(!stalls_within(&holder, 60 * second, &|| 1).await);
-
-    is_blocking.store(true, Relaxed);
-    let started = Instant::now();
-    assert!(!stalls_within(&holder, 60 * second, &|| started.elapsed().as_secs() / 9).await);
-    assert!(!stalls_within(&other, 60 * second, &|| 1).await);
-    assert!(!stalls_within(&holder, 9 * second, &|| 1).await);
-    assert!(stalls_within(&holder, 11 * second, &|| 1).await);
-
-    drop(blocks_others);
-    assert!(!stalls_within(&holder, 60 * second, &|| 1).await);
 }
 
 #[test]

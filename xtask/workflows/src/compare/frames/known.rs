@@ -38,16 +38,10 @@ pub const ALL: &[KnownDifference] = &[
         reason: "at its deadline, a stream ends with the status DeadlineExceeded, which says more than a reset",
     },
     KnownDifference {
-        label_patterns: &["gRPC", "Lock/Lock, graceful stop"],
+        label_patterns: &["gRPC", "graceful stop"],
         ignored_lines: &["etcdserver: server stopped"],
         required_line: "",
-        reason: "a stop fails a waiting lock request immediately; a reset would claim that it had no effect",
-    },
-    KnownDifference {
-        label_patterns: &["gRPC", "graceful stop"],
-        ignored_lines: &["RST_STREAM REFUSED_STREAM"],
-        required_line: "",
-        reason: "a stop resets streams immediately; etcd waits for seconds, and then closes the connection",
+        reason: "a stop ends streams and waiting requests with a status; etcd waits for seconds, and then closes the connection",
     },
     KnownDifference {
         label_patterns: &["HTTP/1", "large"],
@@ -119,7 +113,7 @@ mod tests {
         let transcript =
             |lines: &[&str]| Transcript::new(lines.iter().map(|line| line.to_string()).collect());
         let etcd = transcript(&["GOAWAY NO_ERROR"]);
-        let reset = transcript(&["RST_STREAM REFUSED_STREAM", "GOAWAY NO_ERROR"]);
+        let stopped = transcript(&["HEADERS [etcdserver: server stopped]", "GOAWAY NO_ERROR"]);
         let trailers = transcript(&["HEADERS [grpc-status: 0]", "GOAWAY NO_ERROR"]);
         let lock_label = "HTTP/1 without TLS: Lock/Lock, graceful stop";
         let [canceled, unavailable] =
@@ -129,12 +123,12 @@ mod tests {
         let stop_label = "gRPC with TLS: Watch/Watch, graceful stop";
         assert_eq!(explain(stop_label, &etcd, &etcd), Some(Vec::new()));
         assert_eq!(
-            explain(stop_label, &etcd, &reset).map(|matched| matched.len()),
+            explain(stop_label, &etcd, &stopped).map(|matched| matched.len()),
             Some(1)
         );
         assert_eq!(explain(stop_label, &etcd, &trailers), None);
         assert_eq!(
-            explain("gRPC with TLS: Watch/Watch, success", &etcd, &reset),
+            explain("gRPC with TLS: Watch/Watch, success", &etcd, &stopped),
             None
         );
     }
