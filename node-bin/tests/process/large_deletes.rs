@@ -43,7 +43,7 @@ pub(crate) fn check_json_events(line: &Value) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_and_a_proxy_send_one_message_or_fragments() {
-    let member = member_after_large_delete(&[]);
+    let member = tokio::task::block_in_place(|| member_after_large_delete(&[]));
     let (_proxy, proxy_client) = start_grpc_proxy(&[member.ports.client], &[]);
     for client in [client([member.ports.client]), proxy_client] {
         for fragment in [false, true] {

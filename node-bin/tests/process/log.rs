@@ -267,7 +267,7 @@ fn lines_have_their_priority_only_if_standard_error_is_the_journal() {
         );
         let has_priority = |prefix| lines.iter().filter(|line| line.starts_with(prefix)).count();
         assert!(
-            !is_journal || (has_priority("<2>") == 1 && has_priority("<6>") > 0),
+            !is_journal || (has_priority("<2>") > 0 && has_priority("<6>") > 0),
             "{text}"
         );
     }

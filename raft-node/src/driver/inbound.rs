@@ -178,7 +178,8 @@ impl Driver {
         let bytes_max = config
             .follower_bytes_max
             .max(config.snapshot_bytes.saturating_mul(2));
-        !self.is_leader() && queued_bytes as u64 + self.snapshots.uncovered_bytes() > bytes_max
+        !self.is_leader()
+            && queued_bytes as u64 + self.snapshots.uncovered_bytes(self.apply.index()) > bytes_max
     }
 }
 

@@ -133,9 +133,15 @@ impl Snapshots {
         }
     }
 
-    /// Returns the size of the applied entries that no saved snapshot covers.
-    pub(super) fn uncovered_bytes(&self) -> u64 {
-        self.applied_bytes
+    /// Returns the size of the entries up to `applied` that no saved snapshot covers.
+    pub(super) fn uncovered_bytes(&self, applied: u64) -> u64 {
+        // A snapshot can reach beyond the index at which it was requested.
+        let unrequested = if applied > self.requested_index {
+            self.applied_bytes
+        } else {
+            0
+        };
+        unrequested
             + if self.unsaved_count > 0 {
                 self.unsaved_bytes
             } else {
@@ -188,7 +194,7 @@ impl Snapshots {
             && self.unsaved_count < MAX_UNSAVED
             && !membership.is_installing_snapshot()
         {
-            self.unsaved_bytes = self.uncovered_bytes();
+            self.unsaved_bytes = self.uncovered_bytes(applied);
             self.unsaved_count += 1;
             self.requested_index = applied;
             self.applied_bytes = 0;

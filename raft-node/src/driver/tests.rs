@@ -232,18 +232,19 @@ fn a_follower_with_an_apply_backlog_drops_appends_but_responds_to_heartbeats() {
 fn a_followers_entries_share_one_budget_but_uncommitted_ones_cannot_exhaust_it() {
     let mut harness = Harness::with_config(3, |config| {
         config.snapshot_bytes = 1;
-        config.follower_bytes_max = 100;
+        config.follower_bytes_max = 10_000;
     });
     let mut accepts = |persists: bool, commit: u64| {
         if persists {
             harness.persist();
         }
         let last = harness.driver.status().last_index;
-        let log_term = last.min(2);
-        harness.receive(Message {
-            commit,
-            ..append(2, last, log_term, 3)
-        });
+        let mut message = append(2, last, last.min(2), 3);
+        message
+            .entries
+            .iter_mut()
+            .for_each(|entry| entry.data = vec![0; 4000].into());
+        harness.receive(Message { commit, ..message });
         harness.driver.status().last_index > last
     };
     assert!(accepts(false, 0));

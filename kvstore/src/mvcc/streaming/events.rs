@@ -147,15 +147,14 @@ impl EventCursor {
             let row_len = row.as_slice().len();
             view.cancellation().advance(KEY_BYTES + row_len)?;
             let corrupt_error = || state.corrupt_row_error(revision);
-            let key = RowHead::parse(row.as_slice())
-                .ok_or_else(corrupt_error)?
-                .key;
+            let RowHead { key, create, .. } =
+                RowHead::parse(row.as_slice()).ok_or_else(corrupt_error)?;
             let kind = EventKind::of_row(row_key);
             if Some(kind) == self.excluded || !interval.contains(key) {
                 return Ok(ControlFlow::Continue(()));
             }
             let mut previous = None;
-            if self.prev_kv {
+            if self.prev_kv && create != main {
                 view.index().scan_heads(
                     KeyInterval::One(key),
                     Revision::new(main, 0),

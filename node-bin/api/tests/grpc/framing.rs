@@ -256,9 +256,10 @@ async fn a_half_closed_watch_stays_open_without_watchers() {
         let response = WatchResponse::decode(frames::split_first(&mut data).unwrap());
         assert_eq!(response.unwrap().canceled, is_canceled);
     }
-    // Only a stream that is still open is reset.
+    // Only a stream that is still open gets the status of a stop.
     server.stop().await;
-    assert!(body.data().await.unwrap().unwrap_err().is_reset());
+    assert!(body.data().await.is_none());
+    assert_eq!(body.trailers().await.unwrap().unwrap()["grpc-status"], "14");
 }
 
 #[tokio::test]
