@@ -8,17 +8,18 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Interval at which freed memory is returned to the OS. Reusing returned memory costs a page fault per page.
 const PURGE_INTERVAL: Duration = Duration::from_secs(4);
 
-/// Below this memory limit, freed memory is returned to the OS promptly.
-const SMALL_LIMIT_BYTES: u64 = 512 << 20;
-const SMALL_PURGE_DELAY_MS: std::ffi::c_long = 10;
+/// How many milliseconds freed memory is kept below each memory limit.
+const PURGE_DELAYS: [(u64, std::ffi::c_long); 2] = [(256 << 20, 0), (512 << 20, 10)];
 
 /// Makes the allocator fit into a small memory limit. By default, it keeps freed memory for a second, in which a follower
-/// that is catching up frees more than 100 MiB. `MIMALLOC_PURGE_DELAY` still takes precedence.
+/// that is catching up frees more than 100 MiB. Even 10 ms add 40 MiB. `MIMALLOC_PURGE_DELAY` still takes precedence.
 pub(crate) fn tune_for_memory_limit(limit_bytes: Option<u64>) {
-    let is_small = limit_bytes.is_some_and(|bytes| bytes < SMALL_LIMIT_BYTES);
-    if is_small && std::env::var_os("MIMALLOC_PURGE_DELAY").is_none() {
+    let is_below = |(limit, _): &(u64, _)| limit_bytes.is_some_and(|bytes| bytes < *limit);
+    if let Some((_, delay)) = PURGE_DELAYS.into_iter().find(is_below)
+        && std::env::var_os("MIMALLOC_PURGE_DELAY").is_none()
+    {
         // Setting an option is not thread-safe, but no other thread has been started yet.
-        mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, SMALL_PURGE_DELAY_MS);
+        mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, delay);
     }
 }
 
