@@ -35,8 +35,8 @@ pub struct KeysAt {
     hash: Option<KeyValueHash>,
     /// A hash of each current key-value record that has not changed since that revision.
     records: HashSet<u64>,
-    /// The most recent record that is known of that revision.
-    pub newest: Option<KeyValue>,
+    /// One of these records that was last modified at exactly that revision.
+    pub last_write: Option<KeyValue>,
 }
 
 impl KeysAt {
@@ -54,14 +54,14 @@ impl KeysAt {
             ..RangeRequest::default()
         };
         let mut records = HashSet::new();
-        let mut newest = None::<KeyValue>;
+        let mut last_write = None;
         loop {
             let page = reader.range_page_within(&request, PAGE_BYTES)?.kvs;
             let Some(last) = page.last() else {
                 return Ok(KeysAt {
                     hash,
                     records,
-                    newest,
+                    last_write,
                 });
             };
             request.key = [&last.key[..], &[0]].concat().into();
@@ -69,11 +69,8 @@ impl KeysAt {
                 let mut hasher = DefaultHasher::new();
                 hasher.write(&record.encode_to_vec());
                 records.insert(hasher.finish());
-                if newest
-                    .as_ref()
-                    .is_none_or(|newest| newest.mod_revision < record.mod_revision)
-                {
-                    newest = Some(record.clone());
+                if record.mod_revision == revision {
+                    last_write = Some(record.clone());
                 }
             }
         }

@@ -290,6 +290,10 @@ fn a_snapshot_from_before_a_restore_does_not_replace_the_only_survivor() {
 
     let mut members = cluster.start();
     members[0].put("new", "").unwrap();
+    // A put that did not run is no evidence of a common write.
+    let mut untaken = request::txn([request::put("common", "")]);
+    untaken.failure = std::mem::take(&mut untaken.success);
+    members[0].call(untaken).unwrap();
     members.remove(0).terminate();
     let error = recover(&survivor, &[&late]).unwrap_err();
     assert!(error.contains("may lie between"), "{error}");

@@ -332,14 +332,24 @@ fn check_is_earlier(
         return Ok(Kinship::Proven);
     }
     let keys = |reader| KeysAt::read(reader, old_revision).map_err(|error| error.to_string());
-    let new_keys = keys(&new)?;
+    let (old_keys, new_keys) = (keys(&old)?, keys(&new)?);
+    let agreement = old_keys.compare(&new_keys);
+    // Equal hashes also cover the writes that have been overwritten since.
+    let common_keys = if agreement == KeyAgreement::Same {
+        old_keys
+    } else {
+        new_keys
+    };
     // Up to the revision that was restored, the abandoned history agrees with the new one. Only a later write is proof.
     let other_evidence = &other.source.evidence;
     let is_written_since = |record: &KeyValue| has_committed_put(other_evidence, record);
     let may_be_abandoned = other_evidence.was_restored
         && !evidence.was_restored
-        && !new_keys.newest.as_ref().is_some_and(is_written_since);
-    match keys(&old)?.compare(&new_keys) {
+        && !common_keys
+            .last_write
+            .as_ref()
+            .is_some_and(is_written_since);
+    match agreement {
         KeyAgreement::Differ => Err(format!("their keys differ at revision {old_revision}")),
         // Only a restore gives a store more revisions than entries.
         KeyAgreement::SameUnchanged(_) if old_revision > old_index && new_revision <= new_index => {
@@ -348,7 +358,7 @@ fn check_is_earlier(
             ))
         }
         _ if may_be_abandoned => Err(format!(
-            "the latter was restored from a snapshot, and the former shows none of its later writes, {INTERRUPTED}"
+            "the latter was restored from a snapshot, and the former does not contain a last write from after that, {INTERRUPTED}"
         )),
         KeyAgreement::SameUnchanged(_) => Ok(Kinship::Possible),
         KeyAgreement::Same => Ok(Kinship::Proven),
