@@ -6,6 +6,8 @@ pub mod concurrency;
 mod config;
 mod connection;
 mod contender;
+#[doc(hidden)]
+pub mod encoded_events;
 pub mod endpoint;
 mod error;
 #[doc(hidden)]

@@ -7,6 +7,7 @@
 use std::{
     fmt,
     future::poll_fn,
+    mem,
     pin::{Pin, pin},
     sync::Arc,
     task::{Context, Poll, ready},
@@ -22,6 +23,7 @@ use kvstore_pb::{
         WatchResponse, watch_request::RequestUnion,
     },
     methods::Method,
+    mvccpb::Event,
 };
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
@@ -29,8 +31,8 @@ use tokio_util::{sync::WaitForCancellationFutureOwned, task::AbortOnDropHandle};
 use tonic::Code;
 
 use crate::{
-    Client, Error, Result, Rpc, client::HAS_LEADER, error::COMPACTED, monitor::Monitor,
-    range::OPEN_END, retry::Backoff, rpc::decode,
+    Client, Error, Result, Rpc, client::HAS_LEADER, encoded_events::EncodedEvents,
+    error::COMPACTED, monitor::Monitor, range::OPEN_END, retry::Backoff, rpc::decode,
 };
 
 /// A stream that closes sooner than this counts as a failed attempt, so the backoff keeps growing.
@@ -70,8 +72,8 @@ pub struct Watch {
     /// cluster's revision catches up.
     divergence: Option<String>,
     resumes_like_etcd: bool,
-    /// If set, the earlier fragments of the last response are kept here instead of being joined with it.
-    separate_fragments: Option<Vec<Bytes>>,
+    /// If set, the events of the last response, which itself has only the last event of each fragment.
+    encoded_events: Option<EncodedEvents>,
 }
 
 /// An open watch stream to one member.
@@ -79,8 +81,9 @@ struct OpenWatch {
     rpc: Rpc,
     opened_at: Instant,
     abandoned: Pin<Box<WaitForCancellationFutureOwned>>,
-    /// The encoded fragments that have been received so far of a fragmented response.
-    fragments: Vec<Bytes>,
+    /// The events so far of a fragmented response, in the form in which they will be returned.
+    events: Vec<Event>,
+    encoded_events: EncodedEvents,
     lost: Pin<Box<WaitForCancellationFutureOwned>>,
     _monitor: Arc<Monitor>,
 }
@@ -108,27 +111,23 @@ impl Watch {
     }
 
     /// Creates a watch for the gRPC proxy, which [resumes like etcd's](Self::resume_like_etcd). It can be created and
-    /// stays open even while the whole cluster has no leader, because the proxy cannot re-authenticate to reopen it. A
-    /// large response arrives [in fragments](Self::take_fragments).
+    /// stays open even while the whole cluster has no leader, because the proxy cannot re-authenticate to reopen it. Its
+    /// events [stay encoded](Self::take_events).
     #[doc(hidden)]
     pub fn for_proxy(client: &Client, request: WatchCreateRequest) -> Watch {
-        let request = WatchCreateRequest {
-            fragment: true,
-            ..request
-        };
         Watch {
             client: client.clone(),
-            separate_fragments: Some(Vec::new()),
+            encoded_events: Some(EncodedEvents::default()),
             ..Watch::new(client, request).resume_like_etcd()
         }
     }
 
-    /// Returns the encoded fragments that precede the last response of a watch [for the proxy](Self::for_proxy).
+    /// Returns the events of the last response of a watch [for the proxy](Self::for_proxy).
     #[doc(hidden)]
-    pub fn take_fragments(&mut self) -> Vec<Bytes> {
-        self.separate_fragments
+    pub fn take_events(&mut self) -> EncodedEvents {
+        self.encoded_events
             .as_mut()
-            .map(std::mem::take)
+            .map(mem::take)
             .unwrap_or_default()
     }
 
@@ -149,7 +148,7 @@ impl Watch {
             latest_header: None,
             divergence: None,
             resumes_like_etcd: false,
-            separate_fragments: None,
+            encoded_events: None,
         }
     }
 
@@ -188,7 +187,7 @@ impl Watch {
     /// [diverged](Error::Diverged), or the member has canceled the watch for another reason.
     pub async fn next(&mut self) -> Result<WatchResponse> {
         let response = poll_fn(|cx| self.poll_response(cx)).await?;
-        if response.canceled && !std::mem::take(&mut self.returns_canceled) {
+        if response.canceled && !mem::take(&mut self.returns_canceled) {
             Err(cancel_error(&response))
         } else {
             Ok(response)
@@ -263,7 +262,7 @@ impl Watch {
             };
             // It is safe to recreate this future on each poll. It holds no state, and the waker stays registered with
             // h2 and with the monitor.
-            let next = pin!(stream.next(self.separate_fragments.as_mut())).poll(cx);
+            let next = pin!(stream.next(self.encoded_events.as_mut())).poll(cx);
             let Poll::Ready(next) = next else {
                 if self.resumes_like_etcd || stream.abandoned.poll_unpin(cx).is_pending() {
                     return Poll::Pending;
@@ -378,7 +377,8 @@ impl OpenWatch {
                     abandoned: Box::pin(abandoned.cancelled_owned()),
                     rpc,
                     opened_at: Instant::now(),
-                    fragments: Vec::new(),
+                    events: Vec::new(),
+                    encoded_events: EncodedEvents::default(),
                     lost: Box::pin(monitor.lost.clone().cancelled_owned()),
                     _monitor: monitor,
                 };
@@ -388,34 +388,33 @@ impl OpenWatch {
         }
     }
 
-    /// Returns the next response. Its earlier fragments are moved to `separate_fragments`, or else joined with it. This
-    /// method is cancel-safe.
-    async fn next(&mut self, separate_fragments: Option<&mut Vec<Bytes>>) -> Result<WatchResponse> {
-        let mut response = loop {
-            let encoded = tokio::select! {
+    /// Returns the next response, reassembling fragments. Its events go to `encoded_events`, if that is set. This method
+    /// is cancel-safe.
+    async fn next(&mut self, encoded_events: Option<&mut EncodedEvents>) -> Result<WatchResponse> {
+        loop {
+            let message = tokio::select! {
                 biased;
-                encoded = self.rpc.responses.next_encoded() => encoded?,
+                message = self.rpc.responses.next_encoded() => message?,
                 () = &mut self.lost => return Err(Monitor::error()),
             };
-            let encoded = encoded.ok_or_else(|| Error::Broken("the watch has ended".into()))?;
-            let response: WatchResponse = decode(encoded.clone())?;
+            let message = message.ok_or_else(|| Error::Broken("the watch has ended".into()))?;
+            let mut response = if encoded_events.is_some() {
+                self.encoded_events.append(&message)?
+            } else {
+                decode(message)?
+            };
+            if !self.events.is_empty() {
+                self.events.append(&mut response.events);
+                response.events = mem::take(&mut self.events);
+            }
             if !response.fragment {
-                break response;
+                if let Some(encoded_events) = encoded_events {
+                    *encoded_events = mem::take(&mut self.encoded_events);
+                }
+                return Ok(response);
             }
-            self.fragments.push(encoded);
-        };
-        let fragments = std::mem::take(&mut self.fragments);
-        if let Some(separate_fragments) = separate_fragments {
-            *separate_fragments = fragments;
-        } else if !fragments.is_empty() {
-            let mut events = Vec::new();
-            for fragment in fragments {
-                events.append(&mut decode::<WatchResponse>(fragment)?.events);
-            }
-            events.append(&mut response.events);
-            response.events = events;
+            self.events = response.events;
         }
-        Ok(response)
     }
 }
 

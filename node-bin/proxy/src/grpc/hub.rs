@@ -261,9 +261,9 @@ impl Hub {
                     let message = format!("the watch cannot go on: {}", response.cancel_reason);
                     self.close_streams(group_id, |_| Some(Status::unavailable(message)));
                 }
-                Some(Ok(last)) => {
+                Some(Ok(head)) => {
                     let response =
-                        UpstreamResponse::new(watch.take_fragments(), last, &self.namespace);
+                        UpstreamResponse::new(head, watch.take_events(), &self.namespace);
                     if let Some(slow_outbox) =
                         self.deliver(group_id, response, watch.next_revision())
                         && timeout(PAUSE_AFTER, slow_outbox.wait_for_capacity())
@@ -303,7 +303,7 @@ impl Hub {
         let revision = response.head.header.unwrap_or_default().revision;
         let is_canceled = response.head.canceled;
         let other_watchers = group.watchers.len() - 1;
-        (self.coalesced_events).increment((other_watchers * response.event_count) as u64);
+        (self.coalesced_events).increment((other_watchers * response.events.count) as u64);
         group.deliver(response);
         group.next_revision = next_revision;
         let slow_outbox = group
@@ -422,7 +422,7 @@ impl Group {
         for watcher in self.watchers.values_mut() {
             let mut id = watcher.id;
             let trimmed_response;
-            let fragments = match response.oldest_revision {
+            let fragments = match response.events.first_revision {
                 // The revision that the group needed was compacted, but the one that this watcher needs was not. Close
                 // the stream, so that the client retries from its own revision.
                 _ if (1..=watcher.first_revision).contains(&response.head.compact_revision) => {
@@ -436,7 +436,7 @@ impl Group {
                 }
                 Some(_) => {
                     let rest = response.starting_at(watcher.first_revision);
-                    if rest.oldest_revision.is_none() {
+                    if rest.events.first_revision.is_none() {
                         continue;
                     }
                     trimmed_response = rest.messages(allows_fragments);
