@@ -56,7 +56,7 @@ const KV: u8 = 2 << 3 | 2;
 const PREV_KV: u8 = 3 << 3 | 2;
 const MOD_REVISION: u8 = 3 << 3;
 /// The tag of `WatchResponse.events`.
-pub(crate) const EVENTS: u8 = 11 << 3 | 2;
+const EVENTS: u8 = 11 << 3 | 2;
 
 impl Event {
     pub(crate) fn new(kind: EventKind, revision: Revision, row: Bytes) -> Self {
@@ -161,7 +161,7 @@ impl Event {
         size_of::<Event>() + self.row.len() + self.previous.as_ref().map_or(0, Bytes::len)
     }
 
-    /// Returns the number of bytes that [`Self::encode`] writes.
+    /// Returns the encoded length of the `mvccpb.Event`.
     pub(crate) fn encoded_len(&self, with_previous: bool) -> usize {
         let previous = self.previous.as_ref().filter(|_| with_previous);
         encoded_len(
@@ -172,25 +172,20 @@ impl Event {
         )
     }
 
-    /// Writes the event as an `mvccpb.Event`.
-    pub(crate) fn encode(&self, with_previous: bool, out: &mut impl BufMut) {
-        self.encode_with(with_previous, out, |out, row| out.put_slice(row));
-    }
-
     /// Writes the event as an element of `WatchResponse.events`.
     pub(crate) fn encode_field(&self, with_previous: bool, out: &mut impl BufMut) {
-        out.put_u8(EVENTS);
-        encode_varint(self.encoded_len(with_previous) as u64, out);
-        self.encode(with_previous, out);
+        self.encode_field_with(with_previous, out, |out, row| out.put_slice(row));
     }
 
-    /// Like [`Self::encode`], but passes the rows to `put_row`, which can avoid copying them.
-    pub(crate) fn encode_with<B: BufMut>(
+    /// Like [`Self::encode_field`], but passes the rows to `put_row`, which can avoid copying them.
+    pub(crate) fn encode_field_with<B: BufMut>(
         &self,
         with_previous: bool,
         out: &mut B,
         mut put_row: impl FnMut(&mut B, &Bytes),
     ) {
+        out.put_u8(EVENTS);
+        encode_varint(self.encoded_len(with_previous) as u64, out);
         if self.kind == EventKind::Delete {
             out.put_slice(&[TYPE, mvccpb::event::EventType::Delete as u8]);
         }
@@ -268,10 +263,11 @@ mod tests {
             event.previous = previous;
             for with_previous in [false, true] {
                 let mut encoded = Vec::new();
-                event.encode(with_previous, &mut encoded);
+                event.encode_field(with_previous, &mut encoded);
                 let expected = event.to_pb(with_previous);
-                assert_eq!(encoded, expected.encode_to_vec());
-                assert_eq!(encoded.len(), event.encoded_len(with_previous));
+                assert_eq!(encoded[0], EVENTS);
+                assert_eq!(encoded[1..], expected.encode_length_delimited_to_vec());
+                assert_eq!(expected.encoded_len(), event.encoded_len(with_previous));
                 assert_eq!(expected.kv.unwrap().mod_revision, main);
             }
         }

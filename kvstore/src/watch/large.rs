@@ -207,6 +207,7 @@ impl Registry {
                 allows_fragments: options.fragment,
                 cursor: EventCursor {
                     next: matches.first,
+                    offset: 0,
                     count,
                     key,
                     range_end,

@@ -166,7 +166,9 @@ fn responses(
         let mut encoded = Vec::new();
         while message.response.bytes_left() > 0 {
             let chunk_bytes = (encoded.len() / 4).max(20);
+            let max_len = encoded.len() + message.response.max_chunk_bytes(chunk_bytes);
             message.response.read(chunk_bytes, &mut encoded)?;
+            assert!(encoded.len() <= max_len);
         }
         let response = WatchResponse::decode(&encoded[..]).unwrap();
         assert!(response.encode_to_vec() == encoded);

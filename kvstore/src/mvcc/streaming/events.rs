@@ -27,11 +27,17 @@ use crate::{
 /// The encoded length of `WatchResponse.fragment`, if it is set.
 const FRAGMENT_FLAG_BYTES: usize = 2;
 
+/// A chunk can end within an event, so that a stalled client holds no large value. Each piece reads the event again, which
+/// this limits.
+const MAX_PIECES_PER_EVENT: usize = 8;
+
 /// A watcher's position within one revision.
 #[derive(Clone, Debug)]
 pub(crate) struct EventCursor {
     /// The first row that has not been examined.
     pub next: Revision,
+    /// Number of bytes of the next event that are in earlier chunks.
+    pub offset: usize,
     /// Number of events that remain.
     pub count: usize,
     pub key: Bytes,
@@ -80,7 +86,7 @@ impl EventCursor {
                 }
                 count += 1;
                 bytes += found.bytes;
-                record_bytes_max = record_bytes_max.max(found.bytes);
+                record_bytes_max = record_bytes_max.max(found.bytes.div_ceil(MAX_PIECES_PER_EVENT));
                 true
             })
         })?;
@@ -101,7 +107,7 @@ impl EventCursor {
         Ok((response, first_key))
     }
 
-    /// Appends events until they reach `budget` bytes, and returns their length.
+    /// Appends the next `budget` bytes of events, or more of a large event, and returns their length.
     pub(super) fn read(
         &mut self,
         view: &ReadView<'_>,
@@ -110,12 +116,15 @@ impl EventCursor {
     ) -> Result<usize, ApplyError> {
         let mut events = Vec::new();
         let mut previous_puts = Vec::new();
+        let start = std::mem::take(&mut self.offset);
         let mut bytes = 0;
+        let mut last = (self.next, 0);
         self.advance(view, |found| {
-            if bytes >= budget {
+            if bytes >= start + budget {
                 return false;
             }
             bytes += found.bytes;
+            last = (found.revision, found.bytes);
             previous_puts.extend(found.previous.map(|put| (put, events.len())));
             events.push(Event::new(found.kind, found.revision, found.row.to_bytes()));
             true
@@ -125,11 +134,30 @@ impl EventCursor {
                 events[index].previous = Some(row.to_bytes());
                 Ok(())
             })?;
-        out.reserve(bytes);
-        for event in events {
-            event.encode_field(true, out);
+        let (last_revision, last_bytes) = last;
+        let end = bytes.min(start + budget.max(last_bytes.div_ceil(MAX_PIECES_PER_EVENT)));
+        if end < bytes {
+            self.next = last_revision;
+            self.offset = last_bytes - (bytes - end);
+            self.count += 1;
         }
-        Ok(bytes)
+        out.reserve(end - start);
+        let mut position = 0;
+        let mut append = |piece: &[u8]| {
+            let [from, to] = [start, end].map(|at| at.saturating_sub(position).min(piece.len()));
+            out.extend_from_slice(&piece[from..to]);
+            position += piece.len();
+        };
+        let mut framing = Vec::new();
+        for event in events {
+            event.encode_field_with(true, &mut framing, |framing, row| {
+                append(framing);
+                framing.clear();
+                append(row);
+            });
+        }
+        append(&framing);
+        Ok(end - start)
     }
 
     /// Moves past events for as long as `take` accepts them.

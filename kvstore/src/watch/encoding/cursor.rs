@@ -3,13 +3,9 @@
 use std::collections::VecDeque;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use prost::encoding::encode_varint;
 
 use super::{WatchMessage, encode_events};
-use crate::{
-    fields::field_len,
-    mvcc::{Event, event::EVENTS},
-};
+use crate::{fields::field_len, mvcc::Event};
 
 /// An incremental encoder for a [`WatchMessage`]. A chunk may end in the middle of a row.
 pub struct MessageCursor<'a> {
@@ -54,9 +50,8 @@ impl<'a> MessageCursor<'a> {
                 encode_events(next, self.prev_kv, buf);
                 continue;
             }
-            let mut framing = BytesMut::from(&[EVENTS][..]);
-            encode_varint(length as u64, &mut framing);
-            event.encode_with(self.prev_kv, &mut framing, |framing, row| {
+            let mut framing = BytesMut::new();
+            event.encode_field_with(self.prev_kv, &mut framing, |framing, row| {
                 self.pending.extend([framing.split().freeze(), row.clone()]);
             });
             self.pending.push_back(framing.freeze());

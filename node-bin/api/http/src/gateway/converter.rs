@@ -1,12 +1,12 @@
 //! Incrementally converts a protobuf message to JSON as its chunks arrive.
 //!
 //! Invariant: the output is identical to that of [`to_json::write`](super::to_json::write), regardless of where the
-//! chunk boundaries fall. Between chunks, at most one partial key, value or number is buffered.
+//! chunk boundaries fall. Between chunks, at most one partial string or number is buffered.
 
 use node_schema::{Field, Kind, Message};
 use prost::encoding::{WireType, decode_key, decode_varint};
 
-use super::to_json::{Malformed, begin_field, end_message, write_field};
+use super::to_json::{Malformed, begin_field, end_message, write_base64, write_field};
 
 /// Maximum size of a field header: its key plus a varint value or length.
 const MAX_FIELD_HEADER_BYTES: usize = 15;
@@ -19,6 +19,8 @@ pub(super) struct Converter {
     has_started: bool,
     /// The start of a field that was cut off at the end of the previous chunk.
     partial_field: Vec<u8>,
+    /// Number of bytes that have yet to be converted of a key or value whose conversion has started.
+    open_bytes: usize,
 }
 
 struct OpenMessage {
@@ -37,8 +39,7 @@ impl Converter {
                 remaining: length,
                 previous_field: None,
             }],
-            has_started: false,
-            partial_field: Vec::new(),
+            ..Converter::default()
         }
     }
 
@@ -55,6 +56,22 @@ impl Converter {
             json.push(b'{');
         }
         while let Some(current) = self.stack.last_mut() {
+            if self.open_bytes > 0 {
+                // Base64 encodes groups of three bytes.
+                let is_complete = self.open_bytes <= bytes.len();
+                let length = if is_complete {
+                    self.open_bytes
+                } else {
+                    bytes.len() / 3 * 3
+                };
+                write_base64(&bytes[..length], &mut json);
+                bytes = &bytes[length..];
+                self.open_bytes -= length;
+                if !is_complete {
+                    break;
+                }
+                json.push(b'"');
+            }
             if current.remaining == 0 {
                 end_message(current.previous_field, &mut json);
                 self.stack.pop();
@@ -77,19 +94,25 @@ impl Converter {
             }
             let mut fields = current.message.0.iter();
             let field = fields.find(|field| field.number == number);
-            let Some((field, Kind::Message(message))) = field.map(|field| (field, &field.kind))
+            let Some(field) =
+                field.filter(|field| matches!(field.kind, Kind::Message(_) | Kind::Bytes))
             else {
                 break;
             };
             current.remaining = remaining;
             begin_field(current.previous_field.replace(field), field, &mut json);
-            json.push(b'{');
             bytes = &bytes[header_len..];
-            self.stack.push(OpenMessage {
-                message,
-                remaining: value_len,
-                previous_field: None,
-            });
+            if let Kind::Message(message) = field.kind {
+                json.push(b'{');
+                self.stack.push(OpenMessage {
+                    message,
+                    remaining: value_len,
+                    previous_field: None,
+                });
+            } else {
+                json.push(b'"');
+                self.open_bytes = value_len;
+            }
         }
         self.partial_field = bytes.to_vec();
         Ok(json)
@@ -170,7 +193,7 @@ mod tests {
             let mut json = Vec::new();
             for chunk in encoded.chunks(size) {
                 json.extend(converter.convert(chunk).unwrap());
-                assert!(converter.partial_field.len() < MAX_VALUE_BYTES + MAX_FIELD_HEADER_BYTES);
+                assert!(converter.partial_field.len() < MAX_FIELD_HEADER_BYTES);
             }
             assert_eq!(str::from_utf8(&json), str::from_utf8(&expected), "{size}");
         }

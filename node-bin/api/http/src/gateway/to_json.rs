@@ -111,7 +111,11 @@ fn write_values(
     *bytes = rest;
     match field.kind {
         Kind::Message(message) => write(message, value, json)?,
-        Kind::Bytes => write_base64(value, json),
+        Kind::Bytes => {
+            json.push(b'"');
+            write_base64(value, json);
+            json.push(b'"');
+        }
         Kind::String => {
             let text = std::str::from_utf8(value).map_err(|_| Malformed)?;
             // Writing to memory cannot fail.
@@ -143,12 +147,10 @@ fn write_number(field: &Field, value: u64, json: &mut Vec<u8>) {
     };
 }
 
-fn write_base64(bytes: &[u8], json: &mut Vec<u8>) {
-    json.push(b'"');
+pub(super) fn write_base64(bytes: &[u8], json: &mut Vec<u8>) {
     let start = json.len();
     // Base64 has four characters for three bytes; the last group is padded.
     json.resize(start + bytes.len().div_ceil(3) * 4, b'=');
     let written = STANDARD.encode_slice(bytes, &mut json[start..]);
     debug_assert_eq!(written, Ok(json.len() - start));
-    json.push(b'"');
 }
