@@ -107,6 +107,33 @@ impl Index {
         Ok(found.flatten())
     }
 
+    /// Returns the main revisions in `first..=last` that changed any of `keys`, in ascending order. Returns `None` if there
+    /// are more than `limit` changes, or if a compaction may have removed some.
+    pub(crate) fn revisions_changing<'k>(
+        &self,
+        keys: impl Iterator<Item = &'k [u8]>,
+        (first, last): (i64, i64),
+        limit: usize,
+    ) -> Option<Vec<i64>> {
+        let mut revisions = Vec::new();
+        for key in keys {
+            self.read_lock_at(first)
+                .ok()?
+                .tree
+                .find(key, |block, position| {
+                    let history = block.history(position);
+                    let changes = history.row_lengths(Revision::new(first, 0), last);
+                    revisions.extend(changes.take(limit + 1).map(|(revision, _)| revision.main));
+                });
+            if revisions.len() > limit {
+                return None;
+            }
+        }
+        revisions.sort_unstable();
+        revisions.dedup();
+        Some(revisions)
+    }
+
     /// Calls `visit` for each key of `interval` that exists at revision `at_rev`, in key order, until it breaks. The lock
     /// is held during `visit`. A scan that takes the lock several times is consistent only if the caller has pinned
     /// `at_rev` or is the apply thread.

@@ -7,8 +7,13 @@
 use bytes::Bytes;
 
 use super::{
-    deferred::Reads, interval::KeyInterval, intervals::KeySet, range::header, revision::Revision,
-    view::ReadView, write::WriteTxn,
+    deferred::Reads,
+    interval::KeyInterval,
+    intervals::KeySet,
+    range::header,
+    revision::Revision,
+    view::{CACHED_READ_ROWS, ReadView},
+    write::WriteTxn,
 };
 use crate::{
     error::ApplyError,
@@ -334,27 +339,52 @@ pub fn is_read_only(request: &TxnRequest) -> bool {
 /// except that value comparisons always fail for it.
 fn compare_succeeds(view: &ReadView<'_>, compare: &Compare) -> Result<bool, ApplyError> {
     let interval = KeyInterval::new(&compare.key, &compare.range_end);
-    let (revisions, _) = view.revisions(interval, view.current, usize::MAX)?;
-    if revisions.is_empty() {
-        let by_value = compare.target == CompareTarget::Value as i32;
-        return Ok(!by_value && compare_record(compare, &KeyValue::default()));
-    }
-    for revision in &revisions {
-        let kv = if compare.target == CompareTarget::Mod as i32 {
-            // Comparing the mod revision is the most common case, and does not require reading the row.
-            KeyValue {
-                mod_revision: revision.main,
-                ..Default::default()
-            }
-        } else {
-            view.fetch_all(std::slice::from_ref(revision))?
-                .swap_remove(0)
+    let target = CompareTarget::try_from(compare.target);
+    let mut is_empty = true;
+    let mut succeeds = true;
+    // The index has every field but the value and the lease ID, so most comparisons read no row.
+    let mut undecided = Vec::new();
+    view.for_each_head(interval, |head| {
+        is_empty = false;
+        let needs_row = match target {
+            Ok(CompareTarget::Value) => true,
+            Ok(CompareTarget::Lease) => head.shape.has_lease,
+            Ok(CompareTarget::Create | CompareTarget::Version) => head.generation.is_none(),
+            Ok(CompareTarget::Mod) | Err(_) => false,
         };
-        if !compare_record(compare, &kv) {
-            return Ok(false);
+        if needs_row {
+            undecided.push(head.revision);
+            return true;
         }
+        let generation = head.generation.unwrap_or_default();
+        let kv = KeyValue {
+            create_revision: generation.create,
+            mod_revision: head.revision.main,
+            version: generation.version,
+            ..Default::default()
+        };
+        succeeds = compare_record(compare, &kv);
+        succeeds
+    })?;
+    if is_empty {
+        return Ok(
+            target != Ok(CompareTarget::Value) && compare_record(compare, &KeyValue::default())
+        );
     }
-    Ok(true)
+    // In this order, the rows of one page are read together.
+    undecided.sort_unstable();
+    let use_cache = undecided.len() <= CACHED_READ_ROWS;
+    for revisions in undecided.chunks(CACHED_READ_ROWS) {
+        if !succeeds {
+            break;
+        }
+        view.for_each_put(revisions.iter().copied(), use_cache, &mut |index, row| {
+            let kv = view.read_state().decode(revisions[index], row.to_bytes())?;
+            succeeds &= compare_record(compare, &kv);
+            Ok(())
+        })?;
+    }
+    Ok(succeeds)
 }
 
 fn compare_record(compare: &Compare, kv: &KeyValue) -> bool {

@@ -9,7 +9,7 @@ use arc_swap::Guard;
 use bytes::{Bytes, BytesMut};
 
 use super::{
-    history::Generation,
+    history::{Generation, PutHead},
     index::{BelowFloor, Index, NO_FLOOR, Pin},
     interval::KeyInterval,
     keyspace::Keyspace,
@@ -139,7 +139,7 @@ impl<'k> ReadView<'k> {
         may_scan.ok_or(ApplyError::Interrupted)
     }
 
-    pub(super) fn index(&self) -> &'k Index {
+    pub(crate) fn index(&self) -> &'k Index {
         &self.keyspace.index
     }
 
@@ -281,6 +281,27 @@ impl<'k> ReadView<'k> {
             (key_ref.parts().iter()).for_each(|part| key.extend_from_slice(part));
             visit(&key, head.shape.bytes.into());
             counter.next()
+        })?;
+        counter.outcome
+    }
+
+    /// Visits the index entry of each key that exists now, for as long as `visit` returns `true`.
+    pub(super) fn for_each_head(
+        &self,
+        interval: KeyInterval<'_>,
+        mut visit: impl FnMut(PutHead) -> bool,
+    ) -> Result<(), ApplyError> {
+        if !matches!(interval, KeyInterval::One(_)) {
+            self.check_span(interval)?;
+        }
+        let mut counter = self.counter(usize::MAX);
+        let end = Revision::after(self.current);
+        self.index().scan_heads(interval, end, |_, head| {
+            if visit(head) {
+                counter.next()
+            } else {
+                ControlFlow::Break(())
+            }
         })?;
         counter.outcome
     }

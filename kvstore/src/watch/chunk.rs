@@ -12,7 +12,7 @@ use std::{
 use super::{interval_index::IntervalIndex, options::Options};
 use crate::{
     error::ApplyError,
-    mvcc::{Event, EventKind, Revision, row::RowHead, view::ReadView},
+    mvcc::{Event, EventKind, Revision, RowKey, pending::RowValue, row::RowHead, view::ReadView},
 };
 
 /// Limits on the size of a chunk. Reading stops at the first revision boundary after `rows` or `bytes` is reached.
@@ -51,6 +51,8 @@ pub(super) enum RowSource {
 
 /// A [`RowSource::Memory`] read gives up on a revision with more rows than this.
 const MAX_IN_MEMORY_REVISION_ROWS: usize = 1024;
+/// If the watched keys have more changes than this, it is cheaper to scan the history than to look up each change.
+const MAX_INDEXED_CHANGES: usize = 256;
 /// A lookup that takes this long has probably missed the operating system's page cache.
 const COLD_LOOKUP_THRESHOLD: Duration = Duration::from_micros(50);
 /// Number of previous records to prefetch after such a lookup. They are scattered over the file, and reading them one at a
@@ -127,45 +129,65 @@ impl Chunk {
         let mut revision = first;
         let mut last_revision = Some(last);
         let mut revision_bytes = 0;
-        view.read_state()
-            .for_each_row(Revision::new(first, 0), last, &mut |row_key, row| {
-                let main = row_key.revision.main;
-                if main != revision {
-                    if budget.rows == 0 || budget.bytes == 0 {
-                        last_revision = Some(main - 1);
-                        return Ok(ControlFlow::Break(()));
-                    }
-                    revision = main;
-                    revision_bytes = 0;
-                }
-                if is_memory_only && row_key.revision.sub as usize >= MAX_IN_MEMORY_REVISION_ROWS {
-                    last_revision = None;
+        let mut visit = |row_key: RowKey, row: RowValue<'_>| {
+            let main = row_key.revision.main;
+            if main != revision {
+                if budget.rows == 0 || budget.bytes == 0 {
+                    last_revision = Some(main - 1);
                     return Ok(ControlFlow::Break(()));
                 }
-                budget.rows = budget.rows.saturating_sub(1);
-                let corrupt_error = || view.read_state().corrupt_row_error(row_key.revision);
-                let head = RowHead::parse(row.as_slice()).ok_or_else(corrupt_error)?;
-                let event = events.len() as u32;
-                let previous_hit_count = hits.len();
-                let kind = EventKind::of_row(row_key);
-                if let Some(index) = index
-                    && filters.wants(kind)
-                {
-                    index.for_each_containing(head.key, |interval| {
-                        hits.push(Hit { interval, event })
-                    });
+                revision = main;
+                revision_bytes = 0;
+            }
+            if is_memory_only && row_key.revision.sub as usize >= MAX_IN_MEMORY_REVISION_ROWS {
+                last_revision = None;
+                return Ok(ControlFlow::Break(()));
+            }
+            budget.rows = budget.rows.saturating_sub(1);
+            let corrupt_error = || view.read_state().corrupt_row_error(row_key.revision);
+            let head = RowHead::parse(row.as_slice()).ok_or_else(corrupt_error)?;
+            let event = events.len() as u32;
+            let previous_hit_count = hits.len();
+            let kind = EventKind::of_row(row_key);
+            if let Some(index) = index
+                && filters.wants(kind)
+            {
+                index.for_each_containing(head.key, |interval| hits.push(Hit { interval, event }));
+            }
+            if hits.len() > previous_hit_count || index.is_none() {
+                let event = Event::new(kind, row_key.revision, row.to_bytes());
+                budget.bytes = budget.bytes.saturating_sub(event.weight());
+                revision_bytes += event.weight();
+                events.push(event);
+                if revision_bytes > limits.revision_bytes {
+                    return Ok(ControlFlow::Break(()));
                 }
-                if hits.len() > previous_hit_count || index.is_none() {
-                    let event = Event::new(kind, row_key.revision, row.to_bytes());
-                    budget.bytes = budget.bytes.saturating_sub(event.weight());
-                    revision_bytes += event.weight();
-                    events.push(event);
-                    if revision_bytes > limits.revision_bytes {
-                        return Ok(ControlFlow::Break(()));
-                    }
-                }
-                Ok(ControlFlow::Continue(()))
-            })?;
+            }
+            Ok(ControlFlow::Continue(()))
+        };
+        // The key index knows when single keys have changed, so their watchers need not read the rest of the history.
+        let keys = index
+            .filter(|_| !is_memory_only)
+            .and_then(IntervalIndex::single_keys);
+        let changes = keys.and_then(|keys| {
+            view.index()
+                .revisions_changing(keys, (first, last), MAX_INDEXED_CHANGES)
+        });
+        let spans = match changes {
+            Some(revisions) => revisions.into_iter().map(|main| (main, main)).collect(),
+            None => vec![(first, last)],
+        };
+        let mut flow = ControlFlow::Continue(());
+        for (first, last) in spans {
+            view.read_state().for_each_row(
+                Revision::new(first, 0),
+                last,
+                &mut |row_key, row| visit(row_key, row).inspect(|next| flow = *next),
+            )?;
+            if flow.is_break() {
+                break;
+            }
+        }
         let Some(last_revision) = last_revision else {
             return Ok(None);
         };

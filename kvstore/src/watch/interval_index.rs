@@ -75,6 +75,13 @@ impl IntervalIndex {
         }
     }
 
+    /// Returns the watched keys, unless there is a range.
+    pub(super) fn single_keys(&self) -> Option<impl Iterator<Item = &[u8]>> {
+        self.ranges
+            .is_empty()
+            .then(|| self.keys.keys().map(|key| &key[..]))
+    }
+
     /// Calls `visit` with the value of each interval that contains `key`.
     pub(super) fn for_each_containing(&self, key: &[u8], mut visit: impl FnMut(u32)) {
         if let Some(value) = self.keys.get(key) {

@@ -56,6 +56,10 @@ pub(super) struct Ranges {
 }
 
 impl Ranges {
+    pub(super) fn is_empty(&self) -> bool {
+        self.nodes.is_empty()
+    }
+
     /// Returns the value of a range.
     pub(super) fn get(&self, start: &[u8], end: &End) -> Option<u32> {
         let mut current = self.root;

@@ -218,9 +218,14 @@ impl Simulation {
                 let start = start.map_or(0, |choice| {
                     1 + choice.index(self.revision as usize + 3) as i64
                 });
+                let range_end = if last < first {
+                    String::new()
+                } else {
+                    key_name(last + 1)
+                };
                 let request = WatchCreateRequest {
                     prev_kv,
-                    ..watch(key_name(first), key_name(last.max(first) + 1), start)
+                    ..watch(key_name(first), range_end, start)
                 };
                 let expected = WatcherModel {
                     keys: (first, last.max(first)),

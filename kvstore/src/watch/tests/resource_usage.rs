@@ -251,3 +251,23 @@ fn a_large_revision_reaches_every_watcher_including_one_created_during_the_read(
         assert!(fixture.receive_all(stream)[1..] == [expected], "{keys:?}");
     }
 }
+
+#[test]
+fn a_watcher_of_one_key_reads_only_the_revisions_that_changed_it() {
+    let (mut fixture, reads) = cold_fixture();
+    let value = "v".repeat(1000);
+    for number in 0..300 {
+        fixture.put(&format!("k{}", number % 100), &value);
+    }
+    fixture.delete("k7", "");
+    fixture.store.flush().unwrap();
+    reads.bytes.store(0, Relaxed);
+    let events = fixture
+        .receive_all(&fixture.watch(watch("k7", "", 10)))
+        .concat();
+    assert_eq!(
+        (events.matches("k7=").count(), events.matches("-k7").count()),
+        (2, 1)
+    );
+    assert!(reads.bytes.load(Relaxed) < 10 * value.len());
+}
