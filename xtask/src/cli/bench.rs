@@ -81,6 +81,16 @@ pub enum Benchmark {
     /// Leases.
     #[command(after_help = requirements_help("Linux and Go", "5 minutes"))]
     Lease,
+    /// The CPU time of 170 features, each through the interface that users call; --case is the start of a row's name.
+    #[command(after_help = requirements_help("Linux and Go", "20 minutes"))]
+    Features {
+        /// Chooses the sizes and the order in which keys are written (default: a new one).
+        #[arg(long, value_name = "N")]
+        seed: Option<u64>,
+        /// The number of measurements of each row.
+        #[arg(long, value_name = "N", default_value_t = 3)]
+        rounds: u32,
+    },
     /// etcdctl and etcdutl commands; does not support --case or --against.
     #[command(after_help = requirements_help("Linux and Go", "2 minutes"))]
     Tools,

@@ -10,6 +10,7 @@ mod backup;
 mod chart;
 mod clients;
 mod du;
+mod features;
 mod generator;
 mod kubernetes;
 mod large;
@@ -88,6 +89,9 @@ pub fn bench(options: cli::Bench) -> Result<()> {
         Some(Benchmark::All { text }) if has_no_case_or_baseline && json.is_none() => {
             return all::bench(&text.unwrap_or_default(), &binaries);
         }
+        Some(Benchmark::Features { seed, rounds }) if json.is_none() => {
+            return features::bench(seed, rounds, case_filter, &binaries);
+        }
         Some(Benchmark::Storms(options)) => {
             storms::bench(&options.into(), case_filter, &binaries, &mut report)
         }
@@ -143,6 +147,7 @@ fn subcommand_name(benchmark: &Benchmark) -> &'static str {
         Benchmark::Watch => "watch",
         Benchmark::Large { .. } => "large",
         Benchmark::Lease => "lease",
+        Benchmark::Features { .. } => "features",
         Benchmark::Tools => "tools",
         Benchmark::Usage { .. } => "usage",
         Benchmark::Store(_) => "store",
