@@ -118,17 +118,24 @@ impl EventCursor {
         let mut previous_puts = Vec::new();
         let start = std::mem::take(&mut self.offset);
         let mut bytes = 0;
-        let mut last = (self.next, 0);
+        let first = self.next;
+        let mut last = (first, 0);
+        let mut is_resumed = start == 0;
         self.advance(view, |found| {
             if bytes >= start + budget {
                 return false;
             }
+            is_resumed |= found.revision == first;
             bytes += found.bytes;
             last = (found.revision, found.bytes);
             previous_puts.extend(found.previous.map(|put| (put, events.len())));
             events.push(Event::new(found.kind, found.revision, found.row.to_bytes()));
             true
         })?;
+        // A compaction at this very revision removes the earlier of two changes to one key.
+        if !is_resumed {
+            return Err(ApplyError::Compacted);
+        }
         view.read_state()
             .for_each_put(previous_puts, &mut |index, row| {
                 events[index].previous = Some(row.to_bytes());
