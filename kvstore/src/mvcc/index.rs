@@ -30,6 +30,8 @@ use super::{
 /// The key index.
 pub(crate) struct Index {
     tree: RwLock<IndexState>,
+    /// See [`Tree::has_gaps`].
+    has_gaps: bool,
     pins: Arc<Pins>,
     response_pins: Arc<ResponsePins>,
 }
@@ -51,6 +53,7 @@ impl Index {
     /// Creates an index over `tree`.
     pub(crate) fn new(tree: Tree) -> Self {
         Index {
+            has_gaps: tree.has_gaps,
             tree: RwLock::new(IndexState {
                 tree,
                 floor: NO_FLOOR,
@@ -161,7 +164,10 @@ impl Index {
     ) -> Result<(), BelowFloor> {
         self.walk(interval, end.main - 1, |block, position| {
             match block.head_before(position, end) {
-                Some(head) => visit(block.names.get(position), head),
+                Some(mut head) => {
+                    head.generation.take_if(|_| self.has_gaps);
+                    visit(block.names.get(position), head)
+                }
                 None => ControlFlow::Continue(()),
             }
         })

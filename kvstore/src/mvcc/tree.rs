@@ -31,6 +31,9 @@ type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 pub(crate) struct Tree {
     inner_nodes: Branch<InnerNode>,
     live_keys: usize,
+    /// Whether a stored version differs from the count of its key's rows, as after a salvage. The next put continues the
+    /// count, as in etcd, but reads must report what is stored.
+    pub has_gaps: bool,
 }
 
 /// A run of adjacent blocks.
@@ -154,9 +157,10 @@ impl Tree {
             }
             Ok(key_index) => {
                 let is_created = block.at_rev(key_index, row_key.revision.main).is_none();
-                block.update_history(key_index, |history| {
+                let counted = block.update_history(key_index, |history| {
                     history.put(row_key.revision, |_| shape)
                 });
+                self.has_gaps |= (counted.create, counted.version) != (row.create, row.version);
                 if is_created {
                     self.record_live_change(block_pos, row_key.revision.main, 1);
                 }

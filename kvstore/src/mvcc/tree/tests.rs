@@ -293,6 +293,35 @@ fn assert_matches_model(index: &Index, model: &Model, interval: KeyInterval<'_>,
 }
 
 #[test]
+fn an_index_that_lacks_a_row_reports_no_versions() {
+    for (last_version, expected) in [(2, Some(2)), (3, None)] {
+        let mut tree = Tree::default();
+        let rows = [(2, 1), (4, last_version)].map(|(main, version)| {
+            let row_key = RowKey {
+                revision: Revision::new(main, 0),
+                tombstone: false,
+            };
+            let row = RowHead {
+                key: b"k",
+                create: 2,
+                version,
+                lease: 0,
+                bytes: 10,
+            };
+            (row_key, row)
+        });
+        tree.restore(rows.into_iter());
+        let mut versions = Vec::new();
+        let scan =
+            Index::new(tree).scan_heads(KeyInterval::One(b"k"), Revision::after(4), |_, head| {
+                versions.push(head.generation.map(|generation| generation.version));
+                ControlFlow::Continue(())
+            });
+        assert_eq!((scan, versions), (Ok(()), vec![expected]));
+    }
+}
+
+#[test]
 fn deleted_and_compacted_keys_leave_no_blocks_behind() {
     let count = (2 * MAX_INNER_NODE_BLOCKS * MAX_BLOCK_KEYS) as u32;
     let mut tree = Tree::default();
