@@ -8,10 +8,7 @@ use std::{
 use prost::Message;
 
 use crate::{
-    error::ApplyError,
-    mvcc::KeyValueHash,
-    pb::{etcdserverpb::RangeRequest, mvccpb::KeyValue},
-    reader::Reader,
+    error::ApplyError, mvcc::KeyValueHash, pb::etcdserverpb::RangeRequest, reader::Reader,
 };
 
 /// Approximate number of bytes of keys and values that are read at a time.
@@ -35,8 +32,8 @@ pub struct KeysAt {
     hash: Option<KeyValueHash>,
     /// A hash of each current key-value record that has not changed since that revision.
     records: HashSet<u64>,
-    /// One of these records that was last modified at exactly that revision.
-    pub last_write: Option<KeyValue>,
+    /// The highest mod revision among these records.
+    pub newest: i64,
 }
 
 impl KeysAt {
@@ -54,14 +51,14 @@ impl KeysAt {
             ..RangeRequest::default()
         };
         let mut records = HashSet::new();
-        let mut last_write = None;
+        let mut newest = 0;
         loop {
             let page = reader.range_page_within(&request, PAGE_BYTES)?.kvs;
             let Some(last) = page.last() else {
                 return Ok(KeysAt {
                     hash,
                     records,
-                    last_write,
+                    newest,
                 });
             };
             request.key = [&last.key[..], &[0]].concat().into();
@@ -69,9 +66,7 @@ impl KeysAt {
                 let mut hasher = DefaultHasher::new();
                 hasher.write(&record.encode_to_vec());
                 records.insert(hasher.finish());
-                if record.mod_revision == revision {
-                    last_write = Some(record.clone());
-                }
+                newest = newest.max(record.mod_revision);
             }
         }
     }

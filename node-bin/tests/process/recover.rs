@@ -280,20 +280,29 @@ fn a_snapshot_from_before_a_restore_does_not_replace_the_only_survivor() {
     for index in 0..3 {
         crate::peer_check::restore(&cluster, index, &early);
     }
-    // This write leaves the revision where both histories agree.
-    cluster.start()[0].etcdctl("role add new");
+    // These writes leave the revision where both histories agree.
+    let mut members = cluster.start();
+    members[0].etcdctl("role add new");
+    let mut untaken = request::txn([request::put("common", "")]);
+    untaken.failure = std::mem::take(&mut untaken.success);
+    members[0].call(untaken).unwrap();
+    members.remove(0).terminate();
+    drop(members);
     let survivor = cluster.default_data_dir(0);
     for abandoned in [&uncompacted, &late] {
         let error = recover(&survivor, &[abandoned]).unwrap_err();
         assert!(error.contains("may lie between"), "{error}");
     }
+    let damaged = dir.path().join("damaged");
+    copy_dir(&survivor, &damaged);
+    fs::remove_file(damaged.join("member/snap/db")).unwrap();
+    let error = recover(&damaged, &[&late]).unwrap_err();
+    assert!(error.contains("--salvage"), "{error}");
 
     let mut members = cluster.start();
     members[0].put("new", "").unwrap();
-    // A put that did not run is no evidence of a common write.
-    let mut untaken = request::txn([request::put("common", "")]);
-    untaken.failure = std::mem::take(&mut untaken.success);
-    members[0].call(untaken).unwrap();
+    // The snapshot below replaces this last write, so the one before it is the proof.
+    members[0].put("newer", "").unwrap();
     members.remove(0).terminate();
     let error = recover(&survivor, &[&late]).unwrap_err();
     assert!(error.contains("may lie between"), "{error}");

@@ -86,7 +86,8 @@ async fn tick_deadlines(member: Arc<RunningMember>) {
 /// After the first start of a restored database, records `Record::MovedOn` as soon as the database file contains an
 /// entry from after the restore.
 async fn complete_restore(member: Arc<RunningMember>) {
-    if history::record(&member.config) != Some(Record::Started) {
+    let record = Record::MovedOn(Some(member.reader.revision()));
+    if let None | Some(Record::MovedOn(Some(_))) = history::record(&member.config) {
         return;
     }
     // The read waits until a leader's first entry is applied.
@@ -99,7 +100,7 @@ async fn complete_restore(member: Arc<RunningMember>) {
     }
     if commit.is_done().is_ok() {
         // After a failure, the next start tries again.
-        let _ = boot::blocking(move || history::set_record(&member.config, Record::MovedOn)).await;
+        let _ = boot::blocking(move || history::set_record(&member.config, record)).await;
     }
 }
 

@@ -151,23 +151,25 @@ pub enum Record {
     /// The database was started with this WAL. The record file is empty.
     Started,
     /// The restored database has since stored later entries. If a freshly restored database is found in this directory,
-    /// it must therefore come from a different restore.
-    MovedOn,
+    /// it must therefore come from a different restore. The file holds a revision that is at least the restored one, by
+    /// which `etcdutl recover` tells later writes from restored data.
+    MovedOn(Option<i64>),
 }
 
 /// Reads the record file. Returns `None` if no restored database was ever started in this directory.
 pub fn record(config: &Config) -> Option<Record> {
-    Some(match fs::metadata(started_path(config)).ok()?.len() {
+    let text = fs::read_to_string(started_path(config)).ok()?;
+    Some(match text.len() {
         0 => Record::Started,
-        _ => Record::MovedOn,
+        _ => Record::MovedOn(text.trim().parse().ok()),
     })
 }
 
 /// Overwrites the record file with `record`.
 pub fn set_record(config: &Config, record: Record) -> io::Result<()> {
     let file = RealDisk.create(&started_path(config))?;
-    if record == Record::MovedOn {
-        file.write_at(b"The restored database has stored later entries.\n", 0)?;
+    if let Record::MovedOn(revision) = record {
+        file.write_at(format!("{}\n", revision.unwrap_or(i64::MAX)).as_bytes(), 0)?;
     }
     file.sync_data()?;
     RealDisk.sync_dir(&config.snap_dir())

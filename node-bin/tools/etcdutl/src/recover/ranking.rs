@@ -8,13 +8,8 @@ use std::collections::BTreeSet;
 use kvstore::{
     membership::Membership,
     offline::Epoch,
-    pb::{
-        etcdserverpb::{InternalRaftRequest, request_op::Request},
-        mvccpb::KeyValue,
-    },
     salvage::{KeyAgreement, KeysAt},
 };
-use prost::Message;
 use transport_core::raftpb::Entry;
 
 use super::{
@@ -147,6 +142,11 @@ impl<'s> Copy<'s> {
             && bases.any(|base| epoch.may_have_reached(base.revision()))
     }
 
+    /// Whether damage has removed the keys that would tell this copy's history from the one that its restore abandoned.
+    fn may_hide_restore(&self) -> bool {
+        self.state.is_none() && self.source.evidence.restored_revision.is_some()
+    }
+
     /// Whether the files prove that there were entries beyond `position`.
     fn exceeds(&self, position: Position) -> bool {
         let evidence = &self.source.evidence;
@@ -234,12 +234,15 @@ impl<'s> Ranking<'s> {
         let complete_voters =
             count_owners(&membership, copies.iter().filter(|copy| copy.is_complete()));
         let majority = count_voters(&membership) / 2 + 1;
+        let is_directory =
+            best.is_some_and(|best| matches!(copies[best].source.kind, Kind::Directory));
         for copy in copies.iter().filter(|copy| copy.exclusion.is_none()) {
             if copy.source.epoch() > own_epoch {
                 return Err(RecoverError::Superseded(copy.source.name.clone()));
             }
             // An intact copy that exceeds the chosen one contradicts it, which is reported below.
             let may_have_more = copy.exceeds(position.unwrap_or_default())
+                || (!is_directory && copy.may_hide_restore())
                 || (copy.has_unknown_end() && complete_voters < majority);
             if !salvage && may_have_more && !copy.is_complete() {
                 return Err(RecoverError::NeedsSalvage(copy.source.name.clone()));
@@ -332,23 +335,16 @@ fn check_is_earlier(
         return Ok(Kinship::Proven);
     }
     let keys = |reader| KeysAt::read(reader, old_revision).map_err(|error| error.to_string());
-    let (old_keys, new_keys) = (keys(&old)?, keys(&new)?);
-    let agreement = old_keys.compare(&new_keys);
+    let new_keys = keys(&new)?;
+    let agreement = keys(&old)?.compare(&new_keys);
     // Equal hashes also cover the writes that have been overwritten since.
-    let common_keys = if agreement == KeyAgreement::Same {
-        old_keys
-    } else {
-        new_keys
+    let common_revision = match agreement {
+        KeyAgreement::Same => old_revision,
+        _ => new_keys.newest,
     };
     // Up to the revision that was restored, the abandoned history agrees with the new one. Only a later write is proof.
-    let other_evidence = &other.source.evidence;
-    let is_written_since = |record: &KeyValue| has_committed_put(other_evidence, record);
-    let may_be_abandoned = other_evidence.was_restored
-        && !evidence.was_restored
-        && !common_keys
-            .last_write
-            .as_ref()
-            .is_some_and(is_written_since);
+    let may_be_abandoned = evidence.restored_revision.is_none()
+        && (other.source.evidence.restored_revision).is_some_and(|last| common_revision <= last);
     match agreement {
         KeyAgreement::Differ => Err(format!("their keys differ at revision {old_revision}")),
         // Only a restore gives a store more revisions than entries.
@@ -358,32 +354,11 @@ fn check_is_earlier(
             ))
         }
         _ if may_be_abandoned => Err(format!(
-            "the latter was restored from a snapshot, and the former does not contain a last write from after that, {INTERRUPTED}"
+            "the latter was restored from a snapshot, and the former shares no write with it from after that, {INTERRUPTED}"
         )),
         KeyAgreement::SameUnchanged(_) => Ok(Kinship::Possible),
         KeyAgreement::Same => Ok(Kinship::Proven),
     }
-}
-
-/// Returns whether a committed entry of the log puts this record's key and value.
-fn has_committed_put(evidence: &Evidence, record: &KeyValue) -> bool {
-    fn puts(request: &Request, record: &KeyValue) -> bool {
-        match request {
-            Request::RequestPut(put) => (&put.key, &put.value) == (&record.key, &record.value),
-            Request::RequestTxn(txn) => (txn.success.iter().chain(&txn.failure)).any(|operation| {
-                operation
-                    .request
-                    .as_ref()
-                    .is_some_and(|request| puts(request, record))
-            }),
-            _ => false,
-        }
-    }
-    evidence.log.committed.values().rev().any(|entry| {
-        let request = InternalRaftRequest::decode(entry.data.clone()).unwrap_or_default();
-        let write = (request.put.map(Request::RequestPut)).or(request.txn.map(Request::RequestTxn));
-        write.is_some_and(|write| puts(&write, record))
-    })
 }
 
 /// Compares the entries that both logs have. Returns whether they share a request, and hence everything before it.

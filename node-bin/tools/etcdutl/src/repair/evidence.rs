@@ -36,8 +36,8 @@ pub(crate) struct Evidence {
     snapshots: Vec<Snapshot>,
     /// Corruption that affects an entire file. The WAL and each base list their own defects.
     pub findings: Vec<(PathBuf, String)>,
-    /// Whether a restored database has been started in this directory.
-    pub was_restored: bool,
+    /// If a restored database has been started in this directory, an upper bound of the revision that was restored.
+    pub restored_revision: Option<i64>,
 }
 
 /// A database state onto which WAL entries can be replayed.
@@ -154,10 +154,11 @@ impl Evidence {
             return Err(RepairError::ForeignWal(wal_dir));
         }
         // An empty `db.started` file means that a restored database is running with the WAL that belongs to it.
-        let started_marker = fs::metadata(snap_dir.join("db.started"));
-        evidence.was_restored = started_marker.is_ok();
+        let started_marker = fs::read_to_string(snap_dir.join("db.started")).ok();
+        evidence.restored_revision =
+            (started_marker.as_ref()).map(|text| text.trim().parse().unwrap_or(i64::MAX));
         let wal_belongs_to_db =
-            started_marker.map_or(!has_dedicated_wal_dir, |file| file.len() == 0);
+            started_marker.map_or(!has_dedicated_wal_dir, |text| text.is_empty());
         let mut base_states = std::mem::take(&mut evidence.base_states);
         for base in &mut base_states {
             let Some(inspection) = &base.inspection else {
