@@ -221,6 +221,19 @@ impl History {
         self.generation
     }
 
+    /// Records a stored put, and returns whether its generation follows from the earlier rows. etcd would go on counting
+    /// rows, so that a version could repeat, and would depend on whether a compaction came before the last restart.
+    pub(crate) fn restore_put(
+        &mut self,
+        revision: Revision,
+        generation: Generation,
+        shape: RowShape,
+    ) -> bool {
+        let counted = self.put(revision, |_| shape);
+        self.generation = generation;
+        counted == generation
+    }
+
     /// Records a tombstone. Returns false and records nothing if the key does not exist.
     pub(crate) fn delete(&mut self, revision: Revision) -> bool {
         let alive = self.is_alive();

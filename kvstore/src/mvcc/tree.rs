@@ -31,8 +31,8 @@ type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 pub(crate) struct Tree {
     inner_nodes: Branch<InnerNode>,
     live_keys: usize,
-    /// Whether a stored version differs from the count of its key's rows, as after a salvage. The next put continues the
-    /// count, as in etcd, but reads must report what is stored.
+    /// Whether a stored version differs from the count of its key's rows, as after a salvage. The versions of earlier
+    /// puts then cannot be derived from the index.
     pub has_gaps: bool,
 }
 
@@ -146,6 +146,10 @@ impl Tree {
             bytes: row.bytes,
             has_lease: row.lease != 0,
         };
+        let generation = Generation {
+            create: row.create,
+            version: row.version,
+        };
         let block = self.block_mut(block_pos);
         let (key_index, history) = match block.names.search(row.key) {
             // Like etcd, ignore a tombstone that directly follows another.
@@ -157,10 +161,10 @@ impl Tree {
             }
             Ok(key_index) => {
                 let is_created = block.at_rev(key_index, row_key.revision.main).is_none();
-                let counted = block.update_history(key_index, |history| {
-                    history.put(row_key.revision, |_| shape)
+                let is_consecutive = block.update_history(key_index, |history| {
+                    history.restore_put(row_key.revision, generation, shape)
                 });
-                self.has_gaps |= (counted.create, counted.version) != (row.create, row.version);
+                self.has_gaps |= !is_consecutive;
                 if is_created {
                     self.record_live_change(block_pos, row_key.revision.main, 1);
                 }
@@ -170,10 +174,6 @@ impl Tree {
                 (key_index, History::restored_tombstone(row_key.revision))
             }
             Err(key_index) => {
-                let generation = Generation {
-                    create: row.create,
-                    version: row.version,
-                };
                 self.record_live_change(block_pos, row_key.revision.main, 1);
                 let history = History::restored(row_key.revision, generation, shape);
                 (key_index, history)

@@ -293,7 +293,7 @@ fn assert_matches_model(index: &Index, model: &Model, interval: KeyInterval<'_>,
 }
 
 #[test]
-fn an_index_that_lacks_a_row_reports_no_versions() {
+fn an_index_that_lacks_a_row_reports_no_versions_and_repeats_none() {
     for (last_version, expected) in [(2, Some(2)), (3, None)] {
         let mut tree = Tree::default();
         let rows = [(2, 1), (4, last_version)].map(|(main, version)| {
@@ -312,12 +312,14 @@ fn an_index_that_lacks_a_row_reports_no_versions() {
         });
         tree.restore(rows.into_iter());
         let mut versions = Vec::new();
-        let scan =
-            Index::new(tree).scan_heads(KeyInterval::One(b"k"), Revision::after(4), |_, head| {
-                versions.push(head.generation.map(|generation| generation.version));
-                ControlFlow::Continue(())
-            });
+        let index = Index::new(tree);
+        let scan = index.scan_heads(KeyInterval::One(b"k"), Revision::after(4), |_, head| {
+            versions.push(head.generation.map(|generation| generation.version));
+            ControlFlow::Continue(())
+        });
         assert_eq!((scan, versions), (Ok(()), vec![expected]));
+        let (next, _) = index.put(b"k", Revision::new(5, 0), placeholder_shape);
+        assert_eq!(next.version, last_version + 1);
     }
 }
 
