@@ -295,6 +295,9 @@ fn a_snapshot_from_before_a_restore_does_not_replace_the_only_survivor() {
     }
     let damaged = dir.path().join("damaged");
     copy_dir(&survivor, &damaged);
+    fs::write(damaged.join("member/snap/db.started"), [0xff]).unwrap();
+    let error = recover(&damaged, &[&late]).unwrap_err();
+    assert!(error.contains("may lie between"), "{error}");
     fs::remove_file(damaged.join("member/snap/db")).unwrap();
     let error = recover(&damaged, &[&late]).unwrap_err();
     assert!(error.contains("--salvage"), "{error}");

@@ -158,10 +158,11 @@ pub enum Record {
 
 /// Reads the record file. Returns `None` if no restored database was ever started in this directory.
 pub fn record(config: &Config) -> Option<Record> {
-    let text = fs::read_to_string(started_path(config)).ok()?;
-    Some(match text.len() {
+    let path = started_path(config);
+    let revision = || fs::read_to_string(&path).ok()?.trim().parse().ok();
+    Some(match fs::metadata(&path).ok()?.len() {
         0 => Record::Started,
-        _ => Record::MovedOn(text.trim().parse().ok()),
+        _ => Record::MovedOn(revision()),
     })
 }
 

@@ -142,9 +142,12 @@ impl<'s> Copy<'s> {
             && bases.any(|base| epoch.may_have_reached(base.revision()))
     }
 
-    /// Whether damage has removed the keys that would tell this copy's history from the one that its restore abandoned.
-    fn may_hide_restore(&self) -> bool {
-        self.state.is_none() && self.source.evidence.restored_revision.is_some()
+    /// Whether `chosen` may be from the history that this copy's restore abandoned, and damage prevents a comparison.
+    fn may_hide_restore(&self, chosen: &Copy<'_>) -> bool {
+        let evidence = &self.source.evidence;
+        self.state.is_none()
+            && evidence.restored_revision.is_some()
+            && compare_logs(evidence, &chosen.source.evidence) == Ok(false)
     }
 
     /// Whether the files prove that there were entries beyond `position`.
@@ -234,15 +237,13 @@ impl<'s> Ranking<'s> {
         let complete_voters =
             count_owners(&membership, copies.iter().filter(|copy| copy.is_complete()));
         let majority = count_voters(&membership) / 2 + 1;
-        let is_directory =
-            best.is_some_and(|best| matches!(copies[best].source.kind, Kind::Directory));
         for copy in copies.iter().filter(|copy| copy.exclusion.is_none()) {
             if copy.source.epoch() > own_epoch {
                 return Err(RecoverError::Superseded(copy.source.name.clone()));
             }
             // An intact copy that exceeds the chosen one contradicts it, which is reported below.
             let may_have_more = copy.exceeds(position.unwrap_or_default())
-                || (!is_directory && copy.may_hide_restore())
+                || best.is_some_and(|best| copy.may_hide_restore(&copies[best]))
                 || (copy.has_unknown_end() && complete_voters < majority);
             if !salvage && may_have_more && !copy.is_complete() {
                 return Err(RecoverError::NeedsSalvage(copy.source.name.clone()));
@@ -335,16 +336,17 @@ fn check_is_earlier(
         return Ok(Kinship::Proven);
     }
     let keys = |reader| KeysAt::read(reader, old_revision).map_err(|error| error.to_string());
-    let new_keys = keys(&new)?;
-    let agreement = keys(&old)?.compare(&new_keys);
-    // Equal hashes also cover the writes that have been overwritten since.
-    let common_revision = match agreement {
-        KeyAgreement::Same => old_revision,
+    let (old_keys, new_keys) = (keys(&old)?, keys(&new)?);
+    let agreement = old_keys.compare(&new_keys);
+    // Equal hashes also cover the puts that have been overwritten since.
+    let common_put = match agreement {
+        KeyAgreement::Same => old_keys.newest,
         _ => new_keys.newest,
     };
-    // Up to the revision that was restored, the abandoned history agrees with the new one. Only a later write is proof.
-    let may_be_abandoned = evidence.restored_revision.is_none()
-        && (other.source.evidence.restored_revision).is_some_and(|last| common_revision <= last);
+    // Up to the revision that was restored, the abandoned history agrees with the new one. Only a later put is proof,
+    // because the same leases expire in both.
+    let restored_revision = other.source.evidence.restored_revision;
+    let may_be_abandoned = restored_revision.is_some_and(|restored| common_put <= restored);
     match agreement {
         KeyAgreement::Differ => Err(format!("their keys differ at revision {old_revision}")),
         // Only a restore gives a store more revisions than entries.
@@ -354,7 +356,7 @@ fn check_is_earlier(
             ))
         }
         _ if may_be_abandoned => Err(format!(
-            "the latter was restored from a snapshot, and the former shares no write with it from after that, {INTERRUPTED}"
+            "the latter was restored from a snapshot, and the former shares no put with it from after that, {INTERRUPTED}"
         )),
         KeyAgreement::SameUnchanged(_) => Ok(Kinship::Possible),
         KeyAgreement::Same => Ok(Kinship::Proven),

@@ -154,11 +154,11 @@ impl Evidence {
             return Err(RepairError::ForeignWal(wal_dir));
         }
         // An empty `db.started` file means that a restored database is running with the WAL that belongs to it.
-        let started_marker = fs::read_to_string(snap_dir.join("db.started")).ok();
-        evidence.restored_revision =
-            (started_marker.as_ref()).map(|text| text.trim().parse().unwrap_or(i64::MAX));
-        let wal_belongs_to_db =
-            started_marker.map_or(!has_dedicated_wal_dir, |text| text.is_empty());
+        let marker = snap_dir.join("db.started");
+        let marker_len = fs::metadata(&marker).ok().map(|file| file.len());
+        let revision = || fs::read_to_string(&marker).ok()?.trim().parse().ok();
+        evidence.restored_revision = marker_len.map(|_| revision().unwrap_or(i64::MAX));
+        let wal_belongs_to_db = marker_len.map_or(!has_dedicated_wal_dir, |len| len == 0);
         let mut base_states = std::mem::take(&mut evidence.base_states);
         for base in &mut base_states {
             let Some(inspection) = &base.inspection else {
