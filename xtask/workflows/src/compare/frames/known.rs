@@ -39,7 +39,7 @@ pub const ALL: &[KnownDifference] = &[
     },
     KnownDifference {
         label_patterns: &["gRPC", "graceful stop"],
-        ignored_lines: &["etcdserver: server stopped"],
+        ignored_lines: &["etcdserver: server stopped", "RST_STREAM NO_ERROR"],
         required_line: "",
         reason: "a stop ends streams and waiting requests with a status; etcd waits for seconds, and then closes the connection",
     },
