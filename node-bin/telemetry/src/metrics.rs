@@ -8,7 +8,6 @@ mod counters;
 pub mod upkeep;
 // For use by the server's crates only.
 pub mod declared;
-mod exporters;
 #[cfg(test)]
 mod page;
 mod process;
@@ -25,11 +24,8 @@ use transport_core::metrics::Buckets;
 pub use transport_core::metrics::{Metric, SharedRecorder};
 use transport_http::StaleSeries;
 
+use self::counters::{Counters, ShardedRecorder};
 pub use self::server::{HealthCheck, RequestKind, ServerMetrics};
-use self::{
-    counters::{Counters, ShardedRecorder},
-    exporters::Exporters,
-};
 
 /// Interval at which the exporter's upkeep runs. The exporter buffers histogram samples until then, which takes about
 /// 40 MB at 10^6 samples per second.
@@ -55,8 +51,6 @@ pub struct Metrics {
     recorder: SharedRecorder,
     counters: Arc<Counters>,
     handle: PrometheusHandle,
-    high_cardinality: PrometheusHandle,
-    snapshot_rpcs: PrometheusHandle,
     /// Series of removed peers. The exporter keeps them, so they are removed from the rendered text.
     removed_series: Arc<OnceLock<StaleSeries>>,
 }
@@ -72,11 +66,9 @@ impl Metrics {
                 builder = builder.set_buckets_for_metric(name, &buckets.bounds())?;
             }
         }
-        let exporter = Exporters::new(builder.build_recorder());
-        let handle = exporter.main.handle();
+        let exporter = builder.build_recorder();
+        let handle = exporter.handle();
         let counters = Arc::<Counters>::default();
-        let high_cardinality = exporter.high_cardinality.handle();
-        let snapshot_rpcs = exporter.snapshot_rpcs.handle();
         let recorder = ShardedRecorder {
             exporter,
             counters: counters.clone(),
@@ -85,8 +77,6 @@ impl Metrics {
             recorder: SharedRecorder::new(recorder),
             counters,
             handle,
-            high_cardinality,
-            snapshot_rpcs,
             removed_series: Arc::default(),
         })
     }
@@ -102,24 +92,26 @@ impl Metrics {
         let _ = self.removed_series.set(removed_series);
     }
 
-    /// Renders `/metrics`. This takes about 50 µs per KB, so choose the calling thread accordingly.
+    /// Renders `/metrics`. This takes about a millisecond, so choose the calling thread accordingly.
     pub fn render(&self) -> String {
-        self.render_with(&self.high_cardinality)
+        self.render_with(|_, _| true)
     }
 
-    /// Like [`render`](Self::render), but at a third of the cost. Omits the gRPC message counters, and also the
-    /// counters of completed RPCs other than `Snapshot`.
+    /// Like [`render`](Self::render), but a third as long. Omits the gRPC message counters, and also the counters of
+    /// completed RPCs other than `Snapshot`.
     pub fn render_brief(&self) -> String {
-        self.render_with(&self.snapshot_rpcs)
+        self.render_with(|name, labels| match name {
+            "grpc_server_handled_total" => labels.contains("\"Snapshot\""),
+            name => !name.starts_with("grpc_server_msg_"),
+        })
     }
 
-    fn render_with(&self, rpc_metrics: &PrometheusHandle) -> String {
-        self.counters.collect();
+    fn render_with(&self, is_wanted: impl Fn(&str, &str) -> bool) -> String {
         let mut text = self.handle.render();
+        self.counters.render(&mut text, is_wanted);
         if let Some(removed_series) = self.removed_series.get() {
             text = removed_series.strip(text);
         }
-        text += &rpc_metrics.render();
         process::render(&mut text);
         text
     }
@@ -129,7 +121,6 @@ impl Metrics {
         let mut timer = tokio::time::interval(UPKEEP_INTERVAL);
         timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         while stop.run_until_cancelled(timer.tick()).await.is_some() {
-            self.counters.collect();
             self.handle.run_upkeep();
         }
     }

@@ -1,19 +1,28 @@
-//! Sharded counters, which many threads can increment without contending for shared memory.
+//! Counters, which many threads can increment without contending for shared memory, and which are cheap to render.
 //!
-//! Each thread increments its own cell. The cells are summed into the exporter's counter before metrics are rendered.
+//! Counters make up most of the series. The exporter would copy, sanitize and hash their labels for every scrape, so they
+//! are kept here, with their labels already formatted. Gauges and histograms go to the exporter.
 //!
 //! Invariant: rendered metrics include every increment made before rendering.
 
-use std::sync::{
-    Arc, OnceLock, Weak,
-    atomic::{AtomicU64, Ordering::Relaxed},
+use std::{
+    collections::BTreeMap,
+    fmt::Write,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
 };
 
 use metrics::{
     Counter, CounterFn, Gauge, Histogram, Key, KeyName, Label, Metadata, Recorder, SharedString,
     Unit,
 };
-use parking_lot::Mutex;
+use metrics_exporter_prometheus::formatting::{
+    sanitize_label_key, sanitize_label_value, sanitize_metric_name, write_help_line,
+    write_type_line,
+};
+use parking_lot::RwLock;
 
 use crate::per_thread::PerThread;
 
@@ -23,35 +32,58 @@ pub(super) struct ShardedRecorder<R> {
     pub counters: Arc<Counters>,
 }
 
-/// The counters in use.
+/// All counters, by name.
 #[derive(Default)]
-pub(super) struct Counters(Mutex<Vec<Weak<ShardedCounter>>>);
+pub(super) struct Counters(RwLock<BTreeMap<String, Family>>);
+
+#[derive(Default)]
+struct Family {
+    help: Option<SharedString>,
+    /// The series, by their formatted labels.
+    series: BTreeMap<Box<str>, Arc<ShardedCounter>>,
+}
 
 impl Counters {
-    /// Flushes the per-thread counts to the exporter.
-    pub(crate) fn collect(&self) {
-        self.0.lock().retain(|counter| {
-            let counter = counter.upgrade();
-            counter.inspect(|counter| counter.collect()).is_some()
-        });
+    /// Appends the series for whose name and formatted labels `is_wanted` returns `true`.
+    pub(super) fn render(&self, text: &mut String, is_wanted: impl Fn(&str, &str) -> bool) {
+        for (name, family) in self.0.read().iter() {
+            let series = family.series.iter();
+            let mut series = series
+                .filter(|(labels, _)| is_wanted(name, labels))
+                .peekable();
+            if series.peek().is_none() {
+                continue;
+            }
+            if let Some(help) = &family.help {
+                write_help_line(text, name, None, None, help);
+            }
+            write_type_line(text, name, None, None, "counter");
+            for (labels, counter) in series {
+                // Writing to a string cannot fail.
+                let _ = writeln!(text, "{name}{labels} {}", counter.value());
+            }
+            text.push('\n');
+        }
     }
 }
 
+#[derive(Default)]
 struct ShardedCounter {
     /// The per-thread cells. They are allocated on the first increment, because most counters, such as those of rare
     /// errors, stay at zero.
     cells: OnceLock<PerThread<AtomicU64>>,
-    exported: Counter,
+    /// The amount by which absolute values have raised the counter.
+    offset: AtomicU64,
 }
 
 impl ShardedCounter {
-    fn collect(&self) {
-        for count in self.cells.get().into_iter().flat_map(PerThread::all) {
-            match count.swap(0, Relaxed) {
-                0 => {}
-                count => self.exported.increment(count),
-            }
-        }
+    fn increments(&self) -> u64 {
+        let cells = self.cells.get().into_iter().flat_map(PerThread::all);
+        cells.fold(0, |sum, cell| sum.wrapping_add(cell.load(Relaxed)))
+    }
+
+    fn value(&self) -> u64 {
+        self.increments().wrapping_add(self.offset.load(Relaxed))
     }
 }
 
@@ -62,14 +94,23 @@ impl CounterFn for ShardedCounter {
     }
 
     fn absolute(&self, value: u64) {
-        self.collect();
-        self.exported.absolute(value);
+        self.offset
+            .fetch_max(value.saturating_sub(self.increments()), Relaxed);
     }
 }
 
-impl Drop for ShardedCounter {
-    fn drop(&mut self) {
-        self.collect();
+/// Formats the labels of a series, with their braces.
+fn format_labels(key: &Key) -> Box<str> {
+    let labels = key.labels().map(|label| {
+        format!(
+            "{}=\"{}\"",
+            sanitize_label_key(label.key()),
+            sanitize_label_value(label.value())
+        )
+    });
+    match Vec::from_iter(labels).join(",") {
+        labels if labels.is_empty() => labels.into(),
+        labels => format!("{{{labels}}}").into(),
     }
 }
 
@@ -90,8 +131,12 @@ fn normalize_key(key: &Key) -> Key {
 }
 
 impl<R: Recorder> Recorder for ShardedRecorder<R> {
-    fn describe_counter(&self, key: KeyName, unit: Option<Unit>, description: SharedString) {
-        self.exporter.describe_counter(key, unit, description);
+    fn describe_counter(&self, key: KeyName, _: Option<Unit>, description: SharedString) {
+        let mut families = self.counters.0.write();
+        let family = families
+            .entry(sanitize_metric_name(key.as_str()))
+            .or_default();
+        family.help.get_or_insert(description);
     }
 
     fn describe_gauge(&self, key: KeyName, unit: Option<Unit>, description: SharedString) {
@@ -102,15 +147,13 @@ impl<R: Recorder> Recorder for ShardedRecorder<R> {
         self.exporter.describe_histogram(key, unit, description);
     }
 
-    fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
-        let counter = Arc::new(ShardedCounter {
-            cells: OnceLock::new(),
-            exported: self
-                .exporter
-                .register_counter(&normalize_key(key), metadata),
-        });
-        self.counters.0.lock().push(Arc::downgrade(&counter));
-        Counter::from_arc(counter)
+    fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
+        let labels = format_labels(&normalize_key(key));
+        let mut families = self.counters.0.write();
+        let family = families
+            .entry(sanitize_metric_name(key.name()))
+            .or_default();
+        Counter::from_arc(family.series.entry(labels).or_default().clone())
     }
 
     fn register_gauge(&self, key: &Key, metadata: &Metadata<'_>) -> Gauge {
@@ -185,5 +228,29 @@ mod tests {
         assert!(has_count(1040));
         retained.increment(1);
         assert!(has_count(1041));
+        for (value, expected) in [(5, 1041), (2000, 2000), (1500, 2000)] {
+            retained.absolute(value);
+            assert!(has_count(expected));
+        }
+    }
+
+    #[test]
+    fn brief_output_omits_completed_rpcs_other_than_snapshot() {
+        let metrics = Metrics::new().unwrap();
+        let series = [
+            ("grpc_server_handled_total", "Put"),
+            ("grpc_server_handled_total", "Snapshot"),
+            ("grpc_server_started_total", "Put"),
+        ];
+        for (name, method) in series {
+            metrics
+                .recorder()
+                .counter(name, &[("grpc_method", method)])
+                .increment(2);
+        }
+        let lines = series.map(|(name, method)| format!("{name}{{grpc_method=\"{method}\"}} 2\n"));
+        let counts = |text: String| lines.each_ref().map(|line| text.matches(line).count());
+        assert_eq!(counts(metrics.render()), [1, 1, 1]);
+        assert_eq!(counts(metrics.render_brief()), [0, 1, 1]);
     }
 }
