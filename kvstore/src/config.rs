@@ -28,7 +28,7 @@ pub struct StoreConfig {
     pub path: PathBuf,
     /// This member's ID, used in metrics.
     pub member_id: MemberId,
-    /// Size in bytes of the cache for database pages.
+    /// Size in bytes of the caches for database pages. Half is for branches, and half for the leaves of scattered rows.
     pub backend_cache_bytes: usize,
     /// Size in bytes of the cache for recently read or written rows.
     pub row_cache_bytes: usize,
@@ -77,7 +77,7 @@ impl StoreConfig {
         StoreConfig {
             path: path.into(),
             member_id: MemberId(0),
-            backend_cache_bytes: 64 << 20,
+            backend_cache_bytes: 128 << 20,
             row_cache_bytes: 32 << 20,
             quota_bytes: 0,
             max_learners: 1,
@@ -97,7 +97,7 @@ impl StoreConfig {
     }
 
     /// Scales down the caches and the backlog of uncommitted changes in proportion to `memory_bytes`, if that limit is
-    /// below 2 GiB. Starting from the default sizes, they then use at most a ninth of the limit.
+    /// below 2 GiB. Starting from the default sizes, they then use at most a seventh of the limit.
     pub fn scale_to_memory_limit(&mut self, memory_bytes: u64) {
         let memory = memory_bytes.clamp(MIN_SCALED_MEMORY_BYTES, MAX_SCALED_MEMORY_BYTES);
         let shrink = |bytes: &mut usize| {
@@ -125,8 +125,8 @@ mod tests {
             [caches, [config.backlog_bytes_max, config.flush_bytes]]
                 .map(|pair| pair.map(|bytes| bytes >> 20))
         };
-        assert_eq!(scaled_sizes_mib(64 << 10), [[64, 32], [128, 8]]);
-        assert_eq!(scaled_sizes_mib(512), [[16, 8], [32, 8]]);
-        assert_eq!(scaled_sizes_mib(1), [[2, 1], [4, 1]]);
+        assert_eq!(scaled_sizes_mib(64 << 10), [[128, 32], [128, 8]]);
+        assert_eq!(scaled_sizes_mib(512), [[32, 8], [32, 8]]);
+        assert_eq!(scaled_sizes_mib(1), [[4, 1], [4, 1]]);
     }
 }

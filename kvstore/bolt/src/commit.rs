@@ -173,7 +173,7 @@ impl Writer {
 
     fn free(&mut self, file: &PageFile, page: u64, pages: u64) {
         // The page ID may soon be reused for other content.
-        file.cache.remove(page);
+        file.forget(page);
         self.freelist.release(page, pages);
     }
 

@@ -1,10 +1,10 @@
 //! Reads pages from the open database file, on behalf of both readers and the writer.
 //!
-//! Branch pages are cached. Leaf pages are not, because the row cache in `kvstore` holds the same rows in less memory.
+//! Branch pages are cached. Leaves have a separate cache, which only lookups of scattered rows use.
 //! A long leaf that has small rows is cached as a [`LeafIndex`], so that those rows can be read on their own. Scans
 //! read several neighbouring leaves at once.
 //!
-//! Invariant: a page or its leaf index stays in the cache only while a transaction can still read the page. After that,
+//! Invariant: a page or its leaf index stays in a cache only while a transaction can still read the page. After that,
 //! its page ID may be reused for other content.
 //!
 //! Invariant: every read ends inside a page that the reading transaction can see. Defragmentation may truncate the file
@@ -20,6 +20,7 @@ use bytes::Bytes;
 use super::{
     BoltError, corrupt_page,
     disk::Disk,
+    leaf_cache::LeafCache,
     leaf_index::LeafIndex,
     meta::read_metas,
     page::{Header, Page},
@@ -67,17 +68,26 @@ pub(super) struct PageFile {
     pub disk: Box<dyn Disk>,
     pub page_size: usize,
     pub cache: Cache<u64, PageOrLeafIndex>,
+    pub leaves: LeafCache,
 }
 
 impl PageFile {
-    /// Opens the file. `cache_bytes` limits the size of the page cache.
+    /// Opens the file. `cache_bytes` limits the size of both caches, which get half each.
     pub(crate) fn new(disk: impl Disk, cache_bytes: usize) -> Result<PageFile, BoltError> {
         let (newest, _) = read_metas(|offset, buffer| disk.read(offset, buffer))?;
+        let page_size = newest.page_size as usize;
         Ok(PageFile {
             disk: Box::new(disk),
-            page_size: newest.page_size as usize,
-            cache: Cache::new(cache_bytes),
+            page_size,
+            cache: Cache::new(cache_bytes / 2),
+            leaves: LeafCache::new(cache_bytes / 2, page_size),
         })
+    }
+
+    /// Removes a page from the caches.
+    pub(crate) fn forget(&self, page_id: u64) {
+        self.cache.remove(page_id);
+        self.leaves.remove(page_id);
     }
 
     /// Reads a page, using the cache for branches. `high_water` is the file length in pages as the transaction sees it.
@@ -104,6 +114,24 @@ impl PageFile {
             self.cache.insert(page_id, page.clone().into());
         }
         Ok(page.into())
+    }
+
+    /// Like [`Self::fetch`], but also uses the cache of leaves.
+    pub(crate) fn fetch_scattered(
+        &self,
+        page_id: u64,
+        high_water: u64,
+    ) -> Result<PageOrLeafIndex, BoltError> {
+        if let Some(leaf) = self.leaves.get(page_id) {
+            return Ok(leaf.into());
+        }
+        let node = self.fetch(page_id, high_water)?;
+        if let PageOrLeafIndex::Page(page) = &node
+            && page.is_leaf
+        {
+            self.leaves.insert(page);
+        }
+        Ok(node)
     }
 
     /// Caches the index of a leaf, if it needs one.

@@ -18,6 +18,7 @@ mod defragment;
 pub mod disk;
 mod file;
 mod freelist;
+mod leaf_cache;
 mod leaf_index;
 mod lookup;
 mod meta;

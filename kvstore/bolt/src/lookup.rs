@@ -7,7 +7,7 @@ use std::ops::{ControlFlow, Range};
 use super::{
     BoltError, VisitFound, corrupt_page,
     file::{MAX_DEPTH, MAX_READ_AHEAD_PAGES, PageFile, PageOrLeafIndex},
-    page::Page,
+    page::{Page, compare},
 };
 
 /// A lookup in progress. Ranges of `usize` are indexes into `keys`.
@@ -70,6 +70,17 @@ impl Lookup<'_, '_> {
             return Err(corrupt_page(branch.id, reason));
         }
         let groups = self.group_by_child(branch, keys);
+        if is_scattered(&groups) {
+            for (position, keys) in groups {
+                let child = self
+                    .file
+                    .fetch_scattered(branch.child(position), self.high_water)?;
+                if self.visit_subtree(&child, keys, depth + 1)?.is_break() {
+                    return Ok(ControlFlow::Break(()));
+                }
+            }
+            return Ok(ControlFlow::Continue(()));
+        }
         let mut next = 0;
         while next < groups.len() {
             let are_leaves = self.height == Some(depth + 1);
@@ -96,12 +107,24 @@ impl Lookup<'_, '_> {
         while let Some(first) = keys.next() {
             let position = branch.child_index(self.keys[first]);
             let limit = (position + 1 < branch.len()).then(|| branch.key(position + 1));
-            let is_covered = |key: &&[u8]| limit.is_none_or(|limit| *key < limit);
-            keys.start += self.keys[keys.clone()].partition_point(is_covered);
+            let is_covered = |key: &&&[u8]| limit.is_none_or(|limit| compare(key, limit).is_lt());
+            keys.start += self.keys[keys.clone()]
+                .iter()
+                .take_while(is_covered)
+                .count();
             groups.push((position, first..keys.start));
         }
         groups
     }
+}
+
+/// Whether the keys need single children here and there. Runs of children are cheaper to read together, and would only
+/// displace other leaves from the cache.
+fn is_scattered(groups: &[(usize, Range<usize>)]) -> bool {
+    let adjacent = groups
+        .array_windows()
+        .filter(|[(a, _), (b, _)]| a + 1 == *b);
+    4 * adjacent.count() < 3 * groups.len()
 }
 
 /// Returns the index in `keys` and the index in the leaf for each key at `indexes` that the leaf contains.
@@ -113,7 +136,7 @@ fn find_in_leaf(
     let mut next = 0;
     indexes.filter_map(move |index| {
         // Consecutive rows are the common case, and need no search.
-        let is_next = next < leaf.len() && leaf.key(next) == keys[index];
+        let is_next = next < leaf.len() && compare(leaf.key(next), keys[index]).is_eq();
         let position = if is_next {
             next
         } else {

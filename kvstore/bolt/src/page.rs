@@ -4,7 +4,10 @@
 //!
 //! Invariant: the elements of a [`Page`] are within its bounds, do not overlap, and are stored in ascending key order.
 
-use std::ops::{Bound, Range};
+use std::{
+    cmp::Ordering,
+    ops::{Bound, Range},
+};
 
 use bytes::Bytes;
 
@@ -152,7 +155,7 @@ impl Page {
                 return corrupt("a record extends past the end of the page");
             }
             let key = &self.bytes[key_offset..key_offset + key_len];
-            if key <= previous_key {
+            if compare(key, previous_key).is_le() {
                 return corrupt("the page's keys are out of order");
             }
             previous_key = key;
@@ -262,10 +265,10 @@ impl Page {
         let mut high = self.count;
         while low < high {
             let middle = low + (high - low) / 2;
-            match self.key(middle).cmp(key) {
-                std::cmp::Ordering::Less => low = middle + 1,
-                std::cmp::Ordering::Equal => return Ok(middle),
-                std::cmp::Ordering::Greater => high = middle,
+            match compare(self.key(middle), key) {
+                Ordering::Less => low = middle + 1,
+                Ordering::Equal => return Ok(middle),
+                Ordering::Greater => high = middle,
             }
         }
         Err(low)
@@ -296,6 +299,17 @@ impl Page {
     pub(crate) fn child_index(&self, key: &[u8]) -> usize {
         self.search(key)
             .unwrap_or_else(|index| index.saturating_sub(1))
+    }
+}
+
+/// Compares two keys. For etcd's revisions, which are 17 bytes long, this is much faster than a call to `memcmp`.
+#[inline]
+pub(super) fn compare(a: &[u8], b: &[u8]) -> Ordering {
+    match (a.split_first_chunk(), b.split_first_chunk()) {
+        (Some((a, [a_last])), Some((b, [b_last]))) => {
+            (u128::from_be_bytes(*a), a_last).cmp(&(u128::from_be_bytes(*b), b_last))
+        }
+        _ => a.cmp(b),
     }
 }
 

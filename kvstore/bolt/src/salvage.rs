@@ -90,6 +90,7 @@ impl SalvageFile {
                 disk: Box::new(disk),
                 page_size: page_size as usize,
                 cache: Cache::new(0),
+                leaves: Default::default(),
             }),
         })
     }

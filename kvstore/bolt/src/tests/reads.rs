@@ -393,3 +393,31 @@ fn scattered_deletes_rewrite_few_of_their_neighbours() {
         );
     }
 }
+
+#[test]
+fn only_the_leaves_of_scattered_rows_are_cached() {
+    let (disk, database) = CountingDisk::open(Vec::new());
+    let all_rows: Vec<_> = (0..5000).map(|key| (key, SMALL_VALUE_BYTES)).collect();
+    put(&database, all_rows.iter().copied());
+    let view = database.view();
+    let cost = |rows: &[_]| disk.measure_reads(|| list(&view, rows).unwrap()).bytes;
+    cost(&all_rows);
+    assert!(cost(&all_rows) > all_rows.len() * SMALL_VALUE_BYTES);
+    let scattered: Vec<_> = all_rows.iter().copied().step_by(100).collect();
+    assert!(cost(&scattered) > 40 * PAGE_SIZE);
+    assert_eq!(cost(&scattered), 0);
+}
+
+#[test]
+fn a_cached_leaf_is_never_returned_for_a_reused_page_or_another_page_in_its_slot() {
+    for cache_pages in [3, 4000] {
+        let database = Database::with_disk(MemoryDisk::default(), cache_pages * PAGE_SIZE).unwrap();
+        for round in 0..20 {
+            let all_rows: Vec<_> = (0..2000).map(|key| (key, 50 + round)).collect();
+            let scattered: Vec<_> = all_rows.iter().copied().step_by(97).collect();
+            put(&database, all_rows);
+            let view = database.view();
+            (0..2).for_each(|_| list(&view, &scattered).unwrap());
+        }
+    }
+}
