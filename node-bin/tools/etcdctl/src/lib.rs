@@ -293,7 +293,7 @@ impl Context {
             Format::Simple | Format::Table => Some(simple(response).into()),
             Format::Protobuf => Some(message::protobuf(path, bytes())),
             Format::Json => {
-                message::json(path, &bytes(), self.is_hex).map(|json| format!("{json}\n").into())
+                message::json(path, &bytes(), self.is_hex).map(|json| (json + "\n").into())
             }
             Format::Fields => message::fields(path, &bytes(), self.is_hex).map(Into::into),
         };

@@ -1,5 +1,7 @@
 //! Renders responses in the `json` and `fields` formats, using the message descriptors in [`schema`](node_schema).
 
+use std::fmt::Write;
+
 use base64::{Engine, engine::general_purpose::STANDARD};
 use go_fmt::quoted;
 use kvstore::{
@@ -67,32 +69,28 @@ const OMITTED_FIELDS: [&str; 7] = [
     "fragment",
 ];
 
-/// A decoded message: the fields that are present, in wire order.
+/// The fields that are present in a message, in wire order. Nested messages are decoded only when they are written.
 struct Decoded<'a>(Vec<(u32, Value<'a>)>);
 
 enum Value<'a> {
     Number(u64),
     Bytes(&'a [u8]),
-    Message(&'static Message, Decoded<'a>),
 }
 
 impl<'a> Decoded<'a> {
-    fn new(message: &'static Message, mut bytes: &'a [u8]) -> Result<Decoded<'a>, DecodeError> {
-        let mut fields = Vec::new();
+    fn new(message: &Message, mut bytes: &'a [u8]) -> Result<Decoded<'a>, DecodeError> {
+        let mut fields = Vec::with_capacity(message.0.len());
         while !bytes.is_empty() {
             let (number, wire_type) = decode_key(&mut bytes)?;
             let field = message.0.iter().find(|field| field.number == number);
             let value = match (field, wire_type) {
                 (Some(_), WireType::Varint) => Value::Number(decode_varint(&mut bytes)?),
-                (Some(field), WireType::LengthDelimited) => {
+                (Some(_), WireType::LengthDelimited) => {
                     let length = decode_varint(&mut bytes)? as usize;
                     // The bytes come from an encoder, so they are never truncated.
                     let (value, rest) = bytes.split_at_checked(length).unwrap_or((bytes, &[]));
                     bytes = rest;
-                    match field.kind {
-                        Kind::Message(inner) => Value::Message(inner, Decoded::new(inner, value)?),
-                        _ => Value::Bytes(value),
-                    }
+                    Value::Bytes(value)
                 }
                 _ => {
                     skip_field(wire_type, number, &mut bytes, DecodeContext::default())?;
@@ -102,6 +100,11 @@ impl<'a> Decoded<'a> {
             fields.push((number, value));
         }
         Ok(Decoded(fields))
+    }
+
+    /// Decodes a field that holds a message. It comes from an encoder, so it is valid.
+    fn nested(message: &Message, value: Option<&Value<'a>>) -> Decoded<'a> {
+        Decoded::new(message, as_bytes(value)).unwrap_or(Decoded(Vec::new()))
     }
 
     fn values(&self, field: &Field) -> impl Iterator<Item = &Value<'a>> {
@@ -132,7 +135,9 @@ pub(crate) fn json(path: &str, bytes: &[u8], is_hex: bool) -> Option<String> {
         }
         _ => names(path),
     };
-    let mut json = String::from("{");
+    // Base64 takes a third more, and the names of the fields take the rest.
+    let mut json = String::with_capacity(2 * bytes.len());
+    json.push('{');
     write_object(message, &decoded, names, &mut json);
     json.push('}');
     Some(json)
@@ -157,11 +162,9 @@ fn write_object(message: &Message, decoded: &Decoded, names: &[(&str, &str)], js
         let field = message.0.iter().find(|field| field.name == *name)?;
         Some((field, Some(*json_name)))
     });
-    let fields: Vec<_> = match named.clone().next() {
-        Some(_) => named.collect(),
-        None => message.0.iter().map(|field| (field, None)).collect(),
-    };
-    for (field, name) in fields {
+    let has_names = named.clone().next().is_some();
+    let unnamed = message.0.iter().filter(|_| !has_names);
+    for (field, name) in named.chain(unnamed.map(|field| (field, None))) {
         let mut values = decoded.values(field).peekable();
         if values.peek().is_none() && name.is_none_or(|name| name.ends_with('?')) {
             continue;
@@ -170,8 +173,8 @@ fn write_object(message: &Message, decoded: &Decoded, names: &[(&str, &str)], js
             json.push(',');
         }
         if name == Some("") {
-            if let Some(Value::Message(header, fields)) = values.next() {
-                write_object(header, fields, &[], json);
+            if let Kind::Message(header) = field.kind {
+                write_object(header, &Decoded::nested(header, values.next()), &[], json);
             }
             continue;
         }
@@ -181,11 +184,10 @@ fn write_object(message: &Message, decoded: &Decoded, names: &[(&str, &str)], js
             continue;
         }
         // Go wraps a `oneof` field in an extra object.
-        let (open, close) = match field.one_of {
-            Some(group) => (format!("{}\":{{\"", capitalized(group)), "}"),
-            None => (String::new(), ""),
-        };
-        *json += &format!("\"{open}{name}\":");
+        if let Some(group) = field.one_of {
+            json.extend(["\"", &capitalized(group), "\":{"]);
+        }
+        json.extend(["\"", name, "\":"]);
         if field.is_repeated && values.peek().is_none() {
             // Upstream etcdctl prints an empty list of messages as `[]`, because the Go client allocates those lists
             // itself. Any other empty list is nil in Go, and is printed as `null`.
@@ -203,15 +205,15 @@ fn write_object(message: &Message, decoded: &Decoded, names: &[(&str, &str)], js
         } else {
             write_json_value(field.kind, values.next(), names, json);
         }
-        *json += close;
+        json.extend(field.one_of.map(|_| '}'));
     }
 }
 
 fn write_json_value(kind: Kind, value: Option<&Value>, names: &[(&str, &str)], json: &mut String) {
     match (kind, value) {
-        (Kind::Message(_), Some(Value::Message(message, fields))) => {
+        (Kind::Message(message), Some(_)) => {
             json.push('{');
-            write_object(message, fields, names, json);
+            write_object(message, &Decoded::nested(message, value), names, json);
             json.push('}');
         }
         (Kind::Message(_), _) => *json += "{}",
@@ -222,6 +224,8 @@ fn write_json_value(kind: Kind, value: Option<&Value>, names: &[(&str, &str)], j
         }
         (Kind::String, value) => *json += &quoted_json(&String::from_utf8_lossy(as_bytes(value))),
         (Kind::Enum(_), value) => *json += &(as_number(value) as i32).to_string(),
+        // Writing to a string cannot fail.
+        (Kind::Int64, value) => _ = write!(json, "{}", as_number(value) as i64),
         (kind, value) => *json += &format_number(kind, as_number(value)),
     }
 }
@@ -287,16 +291,20 @@ fn write_fields(
         let mut values = decoded.values(field);
         match field.kind {
             _ if OMITTED_FIELDS.contains(&field.name) => {}
-            Kind::Message(_) => {
+            Kind::Message(inner) => {
                 let prefix = if field.name.starts_with("prev_") {
                     "Prev"
                 } else {
                     ""
                 };
                 for value in values {
-                    if let Value::Message(message, inner) = value {
-                        write_fields(message, inner, prefix, is_hex, lines);
-                    }
+                    write_fields(
+                        inner,
+                        &Decoded::nested(inner, Some(value)),
+                        prefix,
+                        is_hex,
+                        lines,
+                    );
                     if ["members", "alarms"].contains(&field.name) {
                         lines.push('\n');
                     }
