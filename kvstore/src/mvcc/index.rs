@@ -110,14 +110,14 @@ impl Index {
         Ok(found.flatten())
     }
 
-    /// Returns the main revisions in `first..=last` that changed any of `keys`, in ascending order. Returns `None` if there
+    /// Returns the changes to any of `keys` in the main revisions `first..=last`, in ascending order. Returns `None` if there
     /// are more than `limit` changes, or if a compaction may have removed some.
     pub(crate) fn revisions_changing<'k>(
         &self,
         keys: impl Iterator<Item = &'k [u8]>,
         (first, last): (i64, i64),
         limit: usize,
-    ) -> Option<Vec<i64>> {
+    ) -> Option<Vec<Revision>> {
         let mut revisions = Vec::new();
         for key in keys {
             self.read_lock_at(first)
@@ -126,14 +126,13 @@ impl Index {
                 .find(key, |block, position| {
                     let history = block.history(position);
                     let changes = history.row_lengths(Revision::new(first, 0), last);
-                    revisions.extend(changes.take(limit + 1).map(|(revision, _)| revision.main));
+                    revisions.extend(changes.take(limit + 1).map(|(revision, _)| revision));
                 });
             if revisions.len() > limit {
                 return None;
             }
         }
         revisions.sort_unstable();
-        revisions.dedup();
         Some(revisions)
     }
 

@@ -173,20 +173,22 @@ impl Chunk {
             view.index()
                 .revisions_changing(keys, (first, last), MAX_INDEXED_CHANGES)
         });
-        let spans = match changes {
-            Some(revisions) => revisions.into_iter().map(|main| (main, main)).collect(),
-            None => vec![(first, last)],
-        };
-        let mut flow = ControlFlow::Continue(());
-        for (first, last) in spans {
-            view.read_state().for_each_row(
-                Revision::new(first, 0),
-                last,
-                &mut |row_key, row| visit(row_key, row).inspect(|next| flow = *next),
-            )?;
-            if flow.is_break() {
-                break;
+        let state = view.read_state();
+        if let Some(changes) = changes {
+            let mut flow = ControlFlow::Continue(());
+            for change in changes {
+                state.for_each_row(change, change.main, &mut |row_key, row| {
+                    if row_key.revision == change {
+                        flow = visit(row_key, row)?;
+                    }
+                    Ok(ControlFlow::Break(()))
+                })?;
+                if flow.is_break() {
+                    break;
+                }
             }
+        } else {
+            state.for_each_row(Revision::new(first, 0), last, &mut visit)?;
         }
         let Some(last_revision) = last_revision else {
             return Ok(None);
