@@ -27,8 +27,8 @@ const FORBIDDEN_DEPENDENCIES: &[(&str, &str)] = &[
         "node-embed",
         "node-tools node-cli node-proxy node-backup object_store age rpprof mimalloc",
     ),
-    // Object store requests go through this workspace's connector, and are signed with ring.
-    ("node-backup", "node-member-core reqwest aws-lc-rs openssl"),
+    // Object store requests go through this workspace's connector, and are signed with AWS-LC.
+    ("node-backup", "node-member-core reqwest openssl"),
     ("node-checks", "tokio transport-core"),
     // The tools reach a member only through its API or its files.
     ("node-tools", "node-member-core node-grpc"),
@@ -42,11 +42,7 @@ const FORBIDDEN_DEPENDENCIES: &[(&str, &str)] = &[
     ("raft-node", "hyper tonic axum transport-http kvstore"),
     ("raft-node-replica", "tonic axum kvstore"),
     ("raft-node-wal", "raft tokio"),
-    // rustls uses ring here. Its default features would add aws-lc-rs as a second cryptography library.
-    (
-        "transport-http",
-        "raft tonic axum raft-node kvstore aws-lc-rs",
-    ),
+    ("transport-http", "raft tonic axum raft-node kvstore"),
     ("transport-core", "tokio hyper raft tonic"),
 ];
 

@@ -7,7 +7,7 @@ use xtask::workspace;
 
 const TARGET: &str = "aarch64-apple-darwin";
 /// The packages whose build scripts compile C, which would need Apple's headers.
-const PACKAGES_WITH_C_CODE: [&str; 3] = ["libmimalloc-sys", "ring", "zstd-sys"];
+const PACKAGES_WITH_C_CODE: [&str; 3] = ["aws-lc-sys", "libmimalloc-sys", "zstd-sys"];
 
 /// Checks all targets of all packages.
 pub fn macos() -> Result<()> {
@@ -19,10 +19,8 @@ pub fn macos() -> Result<()> {
     // This build script must run, because it writes the bindings. With this variable it compiles no C.
     check.env("LIBSQLITE3_SYS_USE_PKG_CONFIG", "1");
     for library in c_libraries()? {
-        // Any setting for a `links` name replaces the package's build script.
-        check.arg(format!(
-            "--config=target.{TARGET}.{library}.rustc-link-lib=[]"
-        ));
+        // Any setting for a `links` name replaces the package's build script. aws-lc-rs needs this particular one.
+        check.arg(format!("--config=target.{TARGET}.{library}.include=''"));
     }
     workspace::run(&mut check)
 }
@@ -54,7 +52,7 @@ fn has_target(rustc: &Path) -> bool {
     workspace::output_of(&mut command).is_ok_and(|dir| Path::new(dir.trim()).is_dir())
 }
 
-/// Returns the `links` names of [`PACKAGES_WITH_C_CODE`]. ring's name changes with its version.
+/// Returns the `links` names of [`PACKAGES_WITH_C_CODE`]. The name of AWS-LC changes with its version.
 fn c_libraries() -> Result<Vec<String>> {
     let mut command =
         workspace::cargo("metadata --format-version 1 --all-features --filter-platform");

@@ -8,9 +8,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-#[cfg(feature = "ring")]
-use ring::digest::{Context as Sha256, SHA256};
-#[cfg(not(feature = "ring"))]
+#[cfg(feature = "aws-lc-rs")]
+use aws_lc_rs::digest::{Context as Sha256, SHA256};
+#[cfg(not(feature = "aws-lc-rs"))]
 use sha2::{Digest, Sha256};
 
 use super::{CHECKSUM_BYTES, OfflineError, SECTOR_BYTES, io_error};
@@ -87,9 +87,9 @@ pub(super) struct RunningChecksum {
 impl Default for RunningChecksum {
     fn default() -> RunningChecksum {
         RunningChecksum {
-            #[cfg(feature = "ring")]
+            #[cfg(feature = "aws-lc-rs")]
             hasher: Sha256::new(&SHA256),
-            #[cfg(not(feature = "ring"))]
+            #[cfg(not(feature = "aws-lc-rs"))]
             hasher: Sha256::new(),
             tail: Vec::new(),
         }
@@ -108,9 +108,9 @@ impl RunningChecksum {
     }
 
     pub(super) fn check(&self) -> Result<(), OfflineError> {
-        #[cfg(feature = "ring")]
+        #[cfg(feature = "aws-lc-rs")]
         let found = self.hasher.clone().finish().as_ref().to_vec();
-        #[cfg(not(feature = "ring"))]
+        #[cfg(not(feature = "aws-lc-rs"))]
         let found = self.hasher.clone().finalize();
         if found[..] == self.tail[..] {
             return Ok(());

@@ -8,8 +8,8 @@ use std::{
     sync::Arc,
 };
 
+use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use kvstore::bolt::disk::Disk;
-use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use tokio_util::sync::CancellationToken;
 
 /// The SHA-256 at the end of a snapshot file.

@@ -4,6 +4,7 @@ mod certificates;
 mod files;
 mod forms;
 mod open_connections;
+mod sessions;
 
 use std::{sync::Arc, time::Duration};
 
@@ -458,8 +459,7 @@ async fn h2_is_never_negotiated() {
     let mut roots = rustls::RootCertStore::empty();
     let ca = rustls::pki_types::pem::PemObject::from_pem_file(files.path("ca.pem")).unwrap();
     roots.add(ca).unwrap();
-    #[expect(deprecated, reason = "ring lacks post-quantum key exchange")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut config = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

@@ -6,6 +6,7 @@
 
 use std::io;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
 use kvstore::{Image, pb::etcdserverpb::SnapshotResponse};
 use node_admission::offload::Offload;
@@ -13,7 +14,6 @@ use prost::{
     Message,
     encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len},
 };
-use ring::digest::{Context, SHA256};
 
 use super::{
     error::{Result, ServerError},

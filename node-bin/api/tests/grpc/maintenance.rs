@@ -270,7 +270,7 @@ async fn a_snapshot_is_the_current_database_with_its_checksum() {
             assert_eq!((blob.len(), remaining_bytes), (32, 0));
             assert_eq!(
                 &blob[..],
-                ring::digest::digest(&ring::digest::SHA256, &file).as_ref()
+                aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &file).as_ref()
             );
             remaining = None;
             continue;

@@ -10,8 +10,8 @@ use std::{
     sync::atomic::{AtomicBool, Ordering::SeqCst},
 };
 
+use aws_lc_rs::digest::{Context, SHA256};
 use kvstore::{bolt::files::sync_parent, offline::OfflineError, salvage::Rebuilt};
-use ring::digest::{Context, SHA256};
 
 use self::unnamed::{create, link};
 use crate::error::BackupError;

@@ -5,8 +5,8 @@ use std::{
     path::Path,
 };
 
+use aws_lc_rs::digest::{Context, SHA256};
 use kvstore::{Image, bolt::disk::Disk, salvage::check_copy};
-use ring::digest::{Context, SHA256};
 use tokio_util::sync::CancellationToken;
 
 use crate::{

@@ -10,6 +10,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use aws_lc_rs::digest::{SHA256, digest};
 use base64::{
     Engine,
     alphabet::URL_SAFE,
@@ -18,7 +19,6 @@ use base64::{
 use go_fmt::{quoted, quoted_list};
 use kvstore::{auth::AuthStore, pb::authpb::User};
 use node_go::duration;
-use ring::digest::{SHA256, digest};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 

@@ -10,10 +10,10 @@ use std::{
     time::Duration,
 };
 
+use aws_lc_rs::digest::{SHA256, digest};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use kvstore::membership::Member;
 use node_config::Url;
-use ring::digest::{SHA256, digest};
 use tokio::{
     sync::watch,
     task::spawn_blocking,

@@ -9,6 +9,7 @@
 
 use std::{error::Error, path::PathBuf, sync::Arc, time::Duration};
 
+use aws_lc_rs::digest::{Context, SHA256};
 use kvstore::{Reader, offline::SnapshotFile};
 use node_config::Config;
 use node_member_core::{bootstrap::lost_data::RESCUED_PREFIX, server::RunningMember};
@@ -17,7 +18,6 @@ use raft_node::{
     disk::{Disk, RealDisk},
     wal::RECOVERY_ADVICE,
 };
-use ring::digest::{Context, SHA256};
 use tokio::{
     task::spawn_blocking,
     time::{sleep, timeout},

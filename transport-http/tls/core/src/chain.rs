@@ -46,7 +46,7 @@ pub(super) enum ChainError {
     LargeExponent,
     /// The other side has sent a certificate with an RSA key of more than 8192 bits.
     OversizedKey,
-    /// This key or signature type requires the `rare-keys` feature.
+    /// This key requires the `rare-keys` feature.
     Unsupported(&'static str),
     /// The issuer's name matches, but its key does not verify the signature.
     BadSignature,
@@ -72,7 +72,7 @@ pub(super) fn check_certificate(
     if fields.has_unhandled_critical_extension {
         return Err(ChainError::UnhandledCriticalExtension);
     }
-    if let Some(kind) = unsupported(&fields.key, None) {
+    if let Some(kind) = unsupported(&fields.key) {
         return Err(ChainError::Unsupported(kind));
     }
     if has_large_exponent(&fields.key) {
@@ -104,7 +104,7 @@ pub(super) fn check_purpose(
     is_allowed.ok_or(ChainError::IncompatibleUsage)
 }
 
-/// Go limits RSA public exponents to 31 bits, whereas ring and RustCrypto allow 33.
+/// Go limits RSA public exponents to 31 bits, whereas AWS-LC and RustCrypto allow 33.
 fn has_large_exponent(key: &AlgorithmBytes<'_>) -> bool {
     let exponent = || {
         let mut numbers = DerReader(key.bytes).read(SEQUENCE)?;
@@ -149,7 +149,7 @@ fn check_signature(
     let signature = &certificate.signature;
     let key = &issuer.key;
     let id = signature_id::canonical(signature.algorithm).ok_or(ChainError::UnknownAlgorithm)?;
-    if let Some(kind) = unsupported(key, Some(id)) {
+    if let Some(kind) = unsupported(key) {
         return Err(ChainError::Unsupported(kind));
     }
     let algorithm = ALGORITHMS.all.iter().find(|algorithm| {

@@ -25,6 +25,7 @@ use super::{
     open_connections::CheckedStream,
     rejection::{parse_failure, run_handshake},
     reload::Tls,
+    sessions::resumable,
     validity::{ValidityPeriod, capture_presented_validity},
 };
 
@@ -215,7 +216,10 @@ impl Tls {
                 .to_owned();
             identity.server_name = name;
         });
-        let stream = run_handshake(start_handshake.into_stream(config), hint).await?;
+        // `into_stream` already processes the hello message, and with it the ticket.
+        let stream =
+            resumable(async { run_handshake(start_handshake.into_stream(config), hint).await })
+                .await?;
         let certificates = stream.get_ref().1.peer_certificates();
         let names = match certificates {
             Some([leaf, ..]) => Some(CertificateNames::read(leaf).map_err(parse_failure)?),

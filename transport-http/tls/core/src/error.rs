@@ -9,10 +9,10 @@ use go_fmt::quoted;
 pub(super) const NEEDS_FEATURE: &str = "needs the Cargo feature `tls` in place of `tls-light`";
 
 const KEY_KINDS: &str = if cfg!(feature = "rare-keys") {
-    "supported are RSA of 1024 to 8192 bits, ECDSA on P-256, P-384 or P-521, and Ed25519"
+    "supported are RSA of 1024 to 8192 bits, ECDSA on P-256, P-384 or P-521, Ed25519 and ML-DSA"
 } else {
-    "supported are RSA of 2048 to 4096 bits, ECDSA on P-256 or P-384, and Ed25519; P-521 or another size of RSA needs \
-         the Cargo feature `tls` in place of `tls-light`"
+    "supported are RSA of 2048 to 8192 bits, ECDSA on P-256, P-384 or P-521, Ed25519 and ML-DSA; another kind of RSA key \
+     needs the Cargo feature `tls` in place of `tls-light`"
 };
 
 /// An error from parsing a certificate or a revocation list.

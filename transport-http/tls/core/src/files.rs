@@ -20,6 +20,7 @@ use super::{
     private_key::{KeyError, PrivateKey},
     read,
     revocation::RevocationFile,
+    sessions::Tickets,
     settings::TlsSettings,
     validity::ValidityPeriod,
     verify::{CertificateRules, Verifier},
@@ -225,7 +226,8 @@ fn server_config(
     let builder = ServerConfig::builder_with_provider(Arc::clone(provider))
         .with_protocol_versions(&settings.versions())?;
     let requires_client_cert = settings.trusted_ca_file.is_some() || settings.client_cert_auth;
-    let builder = if requires_client_cert && !settings.self_signed {
+    let verifier = (requires_client_cert && !settings.self_signed).then_some(verifier);
+    let builder = if let Some(verifier) = verifier {
         if verifier.root_hint_subjects().is_empty() {
             return Err(TlsError::NoAuthority);
         }
@@ -236,9 +238,9 @@ fn server_config(
     let certificate = SingleCertAndKey::from(Arc::clone(server_cert));
     let mut config = builder.with_cert_resolver(Arc::new(certificate));
     config.alpn_protocols = protocols(settings);
-    // Disable session resumption, because a resumed session would skip certificate verification.
+    // Stored sessions would bypass the checks of `Tickets`.
     config.session_storage = Arc::new(NoServerSessionStorage {});
-    config.send_tls13_tickets = 0;
+    config.ticketer = Arc::new(Tickets::new(verifier.cloned())?);
     Ok(config)
 }
 

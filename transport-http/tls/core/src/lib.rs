@@ -8,8 +8,7 @@
 //! These items are re-exported in `transport_http::tls`, so applications do not need to depend on this crate. The `tls`
 //! feature of `transport-http` enables all of the following features, and `tls-light` enables none:
 //!
-//! - `rare-keys`: ECDSA on P-521 or with SHA-512, RSA keys shorter than 2048 or longer than 8192 bits, and RSA private
-//!   keys with more than 4096 bits or more than two primes.
+//! - `rare-keys`: RSA keys shorter than 2048 or longer than 8192 bits, and RSA private keys with unusual primes.
 //! - `reverse-dns`: reverse DNS lookups of a client's address, which are needed to check a certificate that has only
 //!   wildcard names.
 //! - `self-signed`: `TlsSettings::with_self_signed`.
@@ -19,7 +18,6 @@
 #![forbid(unsafe_code)]
 
 mod alert;
-#[cfg_attr(not(feature = "rare-keys"), path = "ring_only.rs")]
 mod algorithms;
 mod authorities;
 #[cfg(feature = "self-signed")]
@@ -36,15 +34,19 @@ mod fields;
 mod files;
 #[doc(hidden)]
 pub mod internal;
+mod key_exchange;
 mod open_connections;
 mod origin;
 mod pem;
 mod policies;
 mod private_key;
+#[cfg(feature = "rare-keys")]
+mod rare_rsa;
 mod read;
 mod rejection;
 mod reload;
 mod revocation;
+mod sessions;
 mod settings;
 mod signature_id;
 #[cfg(feature = "rare-keys")]

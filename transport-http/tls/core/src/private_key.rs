@@ -1,23 +1,22 @@
 //! Parses private keys in PKCS #1, PKCS #8 and SEC 1, as Go's `crypto/tls` does.
 //!
-//! The encoding is detected from the content, and only the secret is extracted. ring is stricter: for example, it
-//! requires the public key, which RFC 5915 makes optional and Java's `keytool` omits. Keys are therefore re-encoded
-//! here before they are passed to ring.
+//! The encoding is detected from the content, and only the secret is extracted. AWS-LC is stricter, for example about
+//! labels, padding and trailing fields. Keys are therefore re-encoded here before they are passed to it.
 
 use std::sync::Arc;
 
 use rustls::{
-    crypto::ring::sign::any_supported_type,
+    crypto::aws_lc_rs::sign::any_supported_type,
     pki_types::{AlgorithmIdentifier, PrivateKeyDer, alg_id},
     sign::SigningKey,
 };
 
 use super::{
     elements::{
-        BIT_STRING, CONTEXT_CONSTRUCTED, DerReader, INTEGER, OCTET_STRING, SEQUENCE, algorithm_oid,
+        CONTEXT_CONSTRUCTED, DerReader, INTEGER, OCTET_STRING, SEQUENCE, algorithm_oid,
         encode_element,
     },
-    fields::AlgorithmBytes,
+    signature_id::ML_DSA,
 };
 
 /// The secret part of a key.
@@ -28,6 +27,8 @@ pub enum PrivateKey<'a> {
     Ecdsa(Curve, Vec<u8>),
     /// The seed of an Ed25519 key.
     Ed25519(&'a [u8; 32]),
+    /// An ML-DSA key in PKCS #8.
+    MlDsa(&'a [u8]),
 }
 
 /// A curve for ECDSA.
@@ -71,28 +72,31 @@ impl<'a> PrivateKey<'a> {
             let seed = DerReader(key).read(OCTET_STRING)?.0;
             Some(PrivateKey::Ed25519(seed.try_into().ok()?))
         } else {
-            None
+            let is_ml_dsa = ML_DSA.iter().any(|id| **id == *algorithm);
+            is_ml_dsa.then_some(PrivateKey::MlDsa(der))
         }
     }
 
+    /// Encodes the key in a form that AWS-LC accepts.
+    pub fn to_der(&self) -> Option<PrivateKeyDer<'a>> {
+        Some(match *self {
+            PrivateKey::Rsa(pkcs1) => PrivateKeyDer::Pkcs1(pkcs1.into()),
+            PrivateKey::Ecdsa(curve, ref scalar) => {
+                PrivateKeyDer::Sec1(encode_sec1(curve, scalar)?.into())
+            }
+            PrivateKey::Ed25519(seed) => PrivateKeyDer::Pkcs8(encode_ed25519_pkcs8(seed)?.into()),
+            PrivateKey::MlDsa(pkcs8) => PrivateKeyDer::Pkcs8(pkcs8.into()),
+        })
+    }
+
     /// Prepares the key for handshakes, after checking that it belongs to a certificate's SubjectPublicKeyInfo.
-    /// `fallback` handles the keys that ring does not support.
+    /// `fallback` handles the keys that AWS-LC does not support.
     pub(super) fn signing_key(
         &self,
         spki: &[u8],
         fallback: fn(&PrivateKey<'_>) -> Option<Arc<dyn SigningKey>>,
     ) -> Result<Arc<dyn SigningKey>, KeyError> {
-        let key = match self {
-            PrivateKey::Rsa(pkcs1) => ring_signing_key(PrivateKeyDer::Pkcs1((*pkcs1).into())),
-            PrivateKey::Ecdsa(Curve::P521, _) => None,
-            PrivateKey::Ecdsa(_, scalar) => {
-                // ring derives the public key from the scalar, and fails if it is not the certificate's.
-                let der = encode_sec1(scalar, spki).ok_or(KeyError::Mismatch)?;
-                Some(ring_signing_key(PrivateKeyDer::Sec1(der.into())).ok_or(KeyError::Mismatch)?)
-            }
-            PrivateKey::Ed25519(seed) => encode_ed25519_pkcs8(*seed)
-                .and_then(|der| ring_signing_key(PrivateKeyDer::Pkcs8(der.into()))),
-        };
+        let key = self.to_der().and_then(|der| any_supported_type(&der).ok());
         let key = key.or_else(|| fallback(self));
         let key = key.ok_or(KeyError::Unsupported)?;
         if key.public_key().is_some_and(|actual| *actual == *spki) {
@@ -130,22 +134,6 @@ impl Curve {
             Curve::P521 => 66,
         }
     }
-
-    /// Derives the public key of a scalar, as an uncompressed point. Returns `None` if the scalar is out of range.
-    #[cfg(feature = "rare-keys")]
-    pub fn public_key(self, scalar: &[u8]) -> Option<Vec<u8>> {
-        macro_rules! on {
-            ($curve:ident) => {{
-                let key = $curve::ecdsa::SigningKey::from_slice(scalar).ok()?;
-                key.verifying_key().to_sec1_point(false).as_bytes().to_vec()
-            }};
-        }
-        Some(match self {
-            Curve::P256 => on!(p256),
-            Curve::P384 => on!(p384),
-            Curve::P521 => on!(p521),
-        })
-    }
 }
 
 /// Parses an `ECPrivateKey` (RFC 5915). If an enclosing PKCS #8 structure names a curve, that curve takes precedence
@@ -162,18 +150,15 @@ fn parse_sec1<'a>(der: &'a [u8], curve: Option<&'a [u8]>) -> Option<PrivateKey<'
     fits.then_some(PrivateKey::Ecdsa(curve, padded))
 }
 
-fn ring_signing_key(der: PrivateKeyDer<'_>) -> Option<Arc<dyn SigningKey>> {
-    any_supported_type(&der).ok()
-}
-
-/// Encodes an `ECPrivateKey` from `scalar` and the public point in the SubjectPublicKeyInfo `spki`.
-fn encode_sec1(scalar: &[u8], spki: &[u8]) -> Option<Vec<u8>> {
-    let point = AlgorithmBytes::read(DerReader(spki).read(SEQUENCE)?)?.bytes;
-    let point = encode_element(BIT_STRING, &[&[0], point].concat())?;
+/// Encodes an `ECPrivateKey` without the optional public key.
+fn encode_sec1(curve: Curve, scalar: &[u8]) -> Option<Vec<u8>> {
+    let algorithm = curve.algorithm();
+    let mut parameters = DerReader(&algorithm);
+    parameters.oid()?;
     let fields = [
         encode_element(INTEGER, &[1])?,
         encode_element(OCTET_STRING, scalar)?,
-        encode_element(CONTEXT_CONSTRUCTED + 1, &point)?,
+        encode_element(CONTEXT_CONSTRUCTED, parameters.0)?,
     ];
     encode_element(SEQUENCE, &fields.concat())
 }

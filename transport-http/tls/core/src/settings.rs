@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use go_fmt::quoted;
 use rustls::{
     SupportedCipherSuite, SupportedProtocolVersion,
-    crypto::{CryptoProvider, ring},
+    crypto::{CryptoProvider, aws_lc_rs},
     version::{TLS12, TLS13},
 };
 
-use super::{algorithms::ALGORITHMS, error::TlsError};
+use super::{algorithms::ALGORITHMS, error::TlsError, key_exchange::GROUPS};
 
 /// A supported version of TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -158,11 +158,11 @@ impl TlsSettings {
     }
 
     /// The cryptography provider with the allowed cipher suites.
-    #[expect(deprecated, reason = "ring lacks post-quantum key exchange")]
     pub(super) fn provider(&self) -> Result<CryptoProvider, TlsError> {
         let mut provider = CryptoProvider {
             signature_verification_algorithms: ALGORITHMS,
-            ..ring::default_provider()
+            kx_groups: GROUPS.into(),
+            ..aws_lc_rs::default_provider()
         };
         if self.cipher_suites.is_empty() {
             return Ok(provider);

@@ -12,6 +12,10 @@ const MGF1: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 8];
 /// The parent of the SHA-2 identifiers.
 const NIST_HASHES: &[u8] = &[0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2];
 
+/// These identify both a key type and its signatures.
+pub(super) const ML_DSA: [AlgorithmIdentifier; 3] =
+    [alg_id::ML_DSA_44, alg_id::ML_DSA_65, alg_id::ML_DSA_87];
+
 /// Go ignores the parameters of these algorithms. Encoders disagree on whether they are absent or NULL.
 const ALGORITHMS_IGNORING_PARAMETERS: [AlgorithmIdentifier; 6] = [
     alg_id::ECDSA_SHA256,
@@ -25,8 +29,9 @@ const ALGORITHMS_IGNORING_PARAMETERS: [AlgorithmIdentifier; 6] = [
 /// Returns the rustls identifier for the algorithm in the content of an `AlgorithmIdentifier`, or `None` if the
 /// algorithm is unknown or insecure.
 pub(super) fn canonical(algorithm: &[u8]) -> Option<AlgorithmIdentifier> {
-    if *algorithm == *alg_id::ED25519 {
-        return Some(alg_id::ED25519);
+    let mut exact = [alg_id::ED25519].into_iter().chain(ML_DSA);
+    if let Some(id) = exact.find(|id| **id == *algorithm) {
+        return Some(id);
     }
     let mut parameters = DerReader(algorithm);
     let id = parameters.oid();

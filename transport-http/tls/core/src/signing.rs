@@ -1,9 +1,7 @@
-//! Private keys that ring cannot use: ECDSA on P-521, and RSA of less than 2048 or more than 4096 bits, or with unusual
-//! primes.
+//! RSA private keys that AWS-LC cannot use: those of less than 2048 bits, or with unusual primes.
 
 use std::{fmt, sync::Arc};
 
-use p521::ecdsa::{Signature, signature::Signer as _};
 use rsa::{
     BoxedUint,
     pkcs8::EncodePublicKey,
@@ -18,24 +16,16 @@ use rustls::{
 
 use super::{
     elements::{DerReader, INTEGER, SEQUENCE, without_leading_zeros},
-    private_key::{Curve, PrivateKey},
+    private_key::PrivateKey,
 };
 
 /// Returns `None` if the key is invalid or of another type.
 pub(super) fn signing_key(key: &PrivateKey<'_>) -> Option<Arc<dyn SigningKey>> {
-    let (key, public_key) = match key {
-        PrivateKey::Rsa(pkcs1) => {
-            let key = parse_rsa_key(pkcs1)?;
-            let public_key = key.to_public_key().to_public_key_der();
-            (Key::Rsa(Box::new(key)), public_key)
-        }
-        PrivateKey::Ecdsa(Curve::P521, scalar) => {
-            let key = p521::SecretKey::from_slice(scalar).ok()?;
-            let public_key = key.public_key().to_public_key_der();
-            (Key::P521(Box::new(key.into())), public_key)
-        }
-        _ => return None,
+    let PrivateKey::Rsa(pkcs1) = key else {
+        return None;
     };
+    let key = parse_rsa_key(pkcs1)?;
+    let public_key = key.to_public_key().to_public_key_der();
     Some(Arc::new(OtherKey {
         key: Arc::new(key),
         public_key: public_key.ok()?.into_vec(),
@@ -73,64 +63,29 @@ fn parse_rsa_key(pkcs1: &[u8]) -> Option<rsa::PrivateKey> {
     }
 }
 
-enum Key {
-    Rsa(Box<rsa::PrivateKey>),
-    P521(Box<p521::ecdsa::SigningKey>),
-}
-
-impl Key {
-    /// The signature schemes that this key supports, in order of preference.
-    fn schemes(&self) -> &'static [SignatureScheme] {
-        const RSA: &[SignatureScheme] = &[
-            SignatureScheme::RSA_PSS_SHA512,
-            SignatureScheme::RSA_PSS_SHA384,
-            SignatureScheme::RSA_PSS_SHA256,
-            SignatureScheme::RSA_PKCS1_SHA512,
-            SignatureScheme::RSA_PKCS1_SHA384,
-            SignatureScheme::RSA_PKCS1_SHA256,
-        ];
-        match self {
-            // PSS padding needs room for the hash, a salt of the same length, and two more bytes. With SHA-512, that
-            // does not fit in a 1024-bit key.
-            Key::Rsa(key) if key.size() < 2 * 64 + 2 => &RSA[1..],
-            Key::Rsa(_) => RSA,
-            Key::P521(_) => &[SignatureScheme::ECDSA_NISTP521_SHA512],
-        }
-    }
-
-    fn sign(&self, scheme: SignatureScheme, message: &[u8]) -> Option<Vec<u8>> {
-        match (self, scheme) {
-            (Key::Rsa(key), SignatureScheme::RSA_PSS_SHA512) => key.pss_sign::<Sha512>(message),
-            (Key::Rsa(key), SignatureScheme::RSA_PSS_SHA384) => key.pss_sign::<Sha384>(message),
-            (Key::Rsa(key), SignatureScheme::RSA_PSS_SHA256) => key.pss_sign::<Sha256>(message),
-            (Key::Rsa(key), SignatureScheme::RSA_PKCS1_SHA512) => {
-                key.pkcs1v15_sign::<Sha512>(message)
-            }
-            (Key::Rsa(key), SignatureScheme::RSA_PKCS1_SHA384) => {
-                key.pkcs1v15_sign::<Sha384>(message)
-            }
-            (Key::Rsa(key), SignatureScheme::RSA_PKCS1_SHA256) => {
-                key.pkcs1v15_sign::<Sha256>(message)
-            }
-            (Key::P521(key), SignatureScheme::ECDSA_NISTP521_SHA512) => {
-                let signature: Signature = key.try_sign(message).ok()?;
-                return Some(signature.to_der().as_bytes().to_vec());
-            }
-            _ => return None,
-        }
-        .ok()
-    }
-}
+/// The signature schemes, in order of preference.
+const SCHEMES: [SignatureScheme; 6] = [
+    SignatureScheme::RSA_PSS_SHA512,
+    SignatureScheme::RSA_PSS_SHA384,
+    SignatureScheme::RSA_PSS_SHA256,
+    SignatureScheme::RSA_PKCS1_SHA512,
+    SignatureScheme::RSA_PKCS1_SHA384,
+    SignatureScheme::RSA_PKCS1_SHA256,
+];
 
 /// A key with its public half.
 struct OtherKey {
-    key: Arc<Key>,
+    key: Arc<rsa::PrivateKey>,
     public_key: Vec<u8>,
 }
 
 impl SigningKey for OtherKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
-        let mut schemes = self.key.schemes().iter();
+        // PSS padding needs room for the hash, a salt of the same length, and two more bytes. With SHA-512, that does not
+        // fit in a 1024-bit key.
+        let mut schemes = SCHEMES
+            .iter()
+            .skip(usize::from(self.key.size() < 2 * 64 + 2));
         let scheme = *schemes.find(|scheme| offered.contains(scheme))?;
         let key = Arc::clone(&self.key);
         Some(Box::new(OtherSigner { key, scheme }))
@@ -141,10 +96,7 @@ impl SigningKey for OtherKey {
     }
 
     fn algorithm(&self) -> SignatureAlgorithm {
-        match *self.key {
-            Key::Rsa(_) => SignatureAlgorithm::RSA,
-            Key::P521(_) => SignatureAlgorithm::ECDSA,
-        }
+        SignatureAlgorithm::RSA
     }
 }
 
@@ -155,15 +107,22 @@ impl fmt::Debug for OtherKey {
 }
 
 struct OtherSigner {
-    key: Arc<Key>,
+    key: Arc<rsa::PrivateKey>,
     scheme: SignatureScheme,
 }
 
 impl Signer for OtherSigner {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
-        let signature = self.key.sign(self.scheme, message);
+        let signature = match self.scheme {
+            SignatureScheme::RSA_PSS_SHA512 => self.key.pss_sign::<Sha512>(message),
+            SignatureScheme::RSA_PSS_SHA384 => self.key.pss_sign::<Sha384>(message),
+            SignatureScheme::RSA_PSS_SHA256 => self.key.pss_sign::<Sha256>(message),
+            SignatureScheme::RSA_PKCS1_SHA512 => self.key.pkcs1v15_sign::<Sha512>(message),
+            SignatureScheme::RSA_PKCS1_SHA384 => self.key.pkcs1v15_sign::<Sha384>(message),
+            _ => self.key.pkcs1v15_sign::<Sha256>(message),
+        };
         signature
-            .ok_or_else(|| Error::General("the private key cannot sign the TLS handshake".into()))
+            .map_err(|_| Error::General("the private key cannot sign the TLS handshake".into()))
     }
 
     fn scheme(&self) -> SignatureScheme {

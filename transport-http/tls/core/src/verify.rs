@@ -25,7 +25,7 @@ use super::{
     end_entity::simplify,
     rejection::{from_chain_error, parse_failure, reject_certificate},
     revocation::RevocationFile,
-    validity,
+    sessions, validity,
 };
 
 /// Additional checks for a certificate whose chain is valid.
@@ -168,6 +168,24 @@ impl Verifier {
         }
     }
 
+    /// Whether a client with this chain would pass a handshake now. A failure is not reported.
+    pub(super) fn accepts_client(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+    ) -> bool {
+        let is_trusted = self.authorities.as_ref().is_none_or(|authorities| {
+            authorities
+                .verify(Purpose::Client, end_entity, intermediates, UnixTime::now())
+                .is_ok()
+        });
+        is_trusted
+            && self
+                .rules
+                .check(Purpose::Client, end_entity, intermediates)
+                .is_ok()
+    }
+
     /// Returns why a chain that was accepted at `opened_at` must no longer be trusted, if there is a reason.
     pub(super) fn distrust(
         &self,
@@ -214,6 +232,7 @@ impl ClientCertVerifier for Verifier {
         self.rules
             .check(Purpose::Client, end_entity, intermediates)
             .map_err(reject_certificate)?;
+        sessions::record_chain(end_entity, intermediates);
         Ok(ClientCertVerified::assertion())
     }
 

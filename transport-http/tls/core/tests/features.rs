@@ -69,7 +69,14 @@ fn assert_names(error: Option<String>, cause: &str) {
 
 #[tokio::test]
 async fn ordinary_certificates_need_no_feature() {
-    for kind in ["p256", "p384", "rsa-2048"] {
+    for kind in [
+        "p256",
+        "p384",
+        "p521",
+        "p521-authority",
+        "sha512",
+        "rsa-2048",
+    ] {
         assert_eq!(errors(kind, kind).await, [None, None], "{kind}");
     }
 }
@@ -77,10 +84,8 @@ async fn ordinary_certificates_need_no_feature() {
 #[tokio::test]
 async fn an_uncommon_signature_is_verified_or_reports_the_missing_feature() {
     for (kind, cause) in [
-        ("p521-authority", "an ECDSA key on P-521"),
         ("rsa-1024-authority", "an RSA key of less than 2048 bits"),
         ("rsa-16384-authority", "an RSA key of more than 8192 bits"),
-        ("sha512", "an ECDSA signature with SHA-512"),
     ] {
         let [client_error, _] = errors("p256", kind).await;
         let [_, server_error] = errors(kind, "p256").await;
@@ -92,70 +97,6 @@ async fn an_uncommon_signature_is_verified_or_reports_the_missing_feature() {
             }
         }
     }
-}
-
-#[tokio::test]
-async fn an_uncommon_local_key_is_used_or_reports_the_missing_feature() {
-    if cfg!(feature = "rare-keys") {
-        assert_eq!(errors("p521", "p521").await, [None, None])
-    } else {
-        assert_names(
-            member("p521", "p521").err().map(|error| error.to_string()),
-            "P-521",
-        )
-    }
-}
-
-/// The server presents a P-521 certificate. Its signature does not matter, because the client checks the certificate first.
-#[cfg(not(feature = "rare-keys"))]
-#[tokio::test]
-async fn an_unsupported_peer_key_error_names_the_feature() {
-    use std::sync::Arc;
-
-    use rustls::{
-        Error, ServerConfig, SignatureAlgorithm, SignatureScheme,
-        pki_types::{CertificateDer, pem::PemObject},
-        sign::{CertifiedKey, Signer, SigningKey, SingleCertAndKey},
-    };
-
-    #[derive(Debug)]
-    struct P521;
-    impl SigningKey for P521 {
-        fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
-            offered
-                .contains(&self.scheme())
-                .then(|| Box::new(P521) as _)
-        }
-
-        fn algorithm(&self) -> SignatureAlgorithm {
-            SignatureAlgorithm::ECDSA
-        }
-    }
-    impl Signer for P521 {
-        fn sign(&self, _: &[u8]) -> Result<Vec<u8>, Error> {
-            Ok(vec![0])
-        }
-
-        fn scheme(&self) -> SignatureScheme {
-            SignatureScheme::ECDSA_NISTP521_SHA512
-        }
-    }
-
-    let certificate = CertificateDer::from_pem_slice(include_bytes!("fixtures/p521.pem")).unwrap();
-    let resolver = SingleCertAndKey::from(CertifiedKey::new(vec![certificate], Arc::new(P521)));
-    let config = ServerConfig::builder().with_no_client_auth();
-    let server =
-        tokio_rustls::TlsAcceptor::from(Arc::new(config.with_cert_resolver(Arc::new(resolver))));
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = PeerUrl::parse(&format!("https://{}", listener.local_addr().unwrap())).unwrap();
-    let connector = TlsConnector::new(member("p256", "p521").unwrap());
-    let accept = async { server.accept(listener.accept().await?.0).await };
-    let both = async { tokio::join!(connector.connect(&url, DEADLINE), accept) };
-    let (dial_result, _) = timeout(DEADLINE, both).await.unwrap();
-    assert_names(
-        dial_result.err().map(|error| error.to_string()),
-        "an ECDSA key on P-521",
-    );
 }
 
 #[cfg(not(feature = "reverse-dns"))]

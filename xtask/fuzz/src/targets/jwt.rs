@@ -6,9 +6,9 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use aws_lc_rs::hmac;
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD as BASE64};
 use node_auth::jwt::JwtTokens;
-use ring::hmac;
 use serde_json::Value;
 
 /// Keys, and the tokens that etcd has signed with them. Both packages that compile this file are two directories below

@@ -5,16 +5,12 @@
 //!
 //! Invariant: a mismatched key pair is rejected.
 
-use node_host::tls::first_pem;
-use p521::ecdsa::{
-    Signature as P521Signature, SigningKey as P521SigningKey, VerifyingKey as P521VerifyingKey,
-    signature::{Signer as _, Verifier as _},
-};
-use ring::{
+use aws_lc_rs::{
     hmac,
     rand::SystemRandom,
-    signature::{self, EcdsaKeyPair, Ed25519KeyPair, KeyPair, RsaKeyPair, UnparsedPublicKey},
+    signature::{self, EcdsaKeyPair, Ed25519KeyPair, KeyPair, ParsedPublicKey, RsaKeyPair},
 };
+use node_host::tls::first_pem;
 use transport_http::tls::internal::{Curve, PrivateKey, certificate_public_key};
 use x509_cert::{
     der::{Decode, asn1::ObjectIdentifier},
@@ -30,10 +26,8 @@ pub(crate) enum KeyError {
     /// A file contains no key that is usable with the signing method.
     #[error("{0} contains no key for this signing method")]
     Unusable(&'static str),
-    /// ring rejects the RSA key.
-    #[error(
-        "priv-key is not a supported RSA key; use 2048, 3072 or 4096 bits, two primes and the exponent 65537"
-    )]
+    /// AWS-LC rejects the RSA key.
+    #[error("priv-key is not a supported RSA key; use 2048 to 8192 bits and two primes")]
     UnsupportedRsa,
     /// The public key does not belong to the private key.
     #[error("the public and the private key do not match")]
@@ -62,8 +56,6 @@ enum Algorithm {
         &'static signature::EcdsaVerificationAlgorithm,
         Curve,
     ),
-    /// ECDSA on P-521, which `ring` does not support.
-    P521,
     Ed25519,
 }
 
@@ -90,7 +82,7 @@ static METHODS: [SigningMethod; 13] = [
     method("PS512", Algorithm::Rsa(&signature::RSA_PSS_SHA512, &signature::RSA_PSS_2048_8192_SHA512)),
     method("ES256", Algorithm::Ecdsa(&signature::ECDSA_P256_SHA256_FIXED_SIGNING, &signature::ECDSA_P256_SHA256_FIXED, Curve::P256)),
     method("ES384", Algorithm::Ecdsa(&signature::ECDSA_P384_SHA384_FIXED_SIGNING, &signature::ECDSA_P384_SHA384_FIXED, Curve::P384)),
-    method("ES512", Algorithm::P521),
+    method("ES512", Algorithm::Ecdsa(&signature::ECDSA_P521_SHA512_FIXED_SIGNING, &signature::ECDSA_P521_SHA512_FIXED, Curve::P521)),
     method("EdDSA", Algorithm::Ed25519),
 ];
 
@@ -111,14 +103,12 @@ enum Signer {
     Hmac(hmac::Key),
     Rsa(Box<RsaKeyPair>, &'static dyn signature::RsaEncoding),
     Ecdsa(EcdsaKeyPair),
-    P521(P521SigningKey),
     Ed25519(Ed25519KeyPair),
 }
 
 enum Verifier {
     Hmac(hmac::Key),
-    Public(UnparsedPublicKey<Vec<u8>>),
-    P521(P521VerifyingKey),
+    Public(ParsedPublicKey),
 }
 
 impl Keys {
@@ -172,28 +162,25 @@ impl Keys {
     pub(crate) fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
         match &self.verifier {
             Verifier::Hmac(key) => hmac::verify(key, message, signature).is_ok(),
-            Verifier::Public(key) => key.verify(message, signature).is_ok(),
-            Verifier::P521(key) => P521Signature::from_slice(signature)
-                .is_ok_and(|signature| key.verify(message, &signature).is_ok()),
+            Verifier::Public(key) => key.verify_sig(message, signature).is_ok(),
         }
     }
 }
 
 impl Verifier {
-    /// Returns `None` if a P-521 key is not on the curve. `ring` only validates other keys when verifying a signature.
+    /// Returns `None` if the key is invalid.
     fn new(kind: Algorithm, key: Vec<u8>) -> Option<Verifier> {
-        Some(Verifier::Public(match kind {
-            Algorithm::Rsa(_, algorithm) => UnparsedPublicKey::new(algorithm, key),
-            Algorithm::Ecdsa(_, algorithm, _) => UnparsedPublicKey::new(algorithm, key),
-            Algorithm::P521 => {
-                let key = P521VerifyingKey::from_sec1_bytes(&key).ok()?;
-                return Some(Verifier::P521(key));
-            }
-            Algorithm::Ed25519 => UnparsedPublicKey::new(&signature::ED25519, key),
+        let algorithm: &dyn signature::VerificationAlgorithm = match kind {
+            Algorithm::Rsa(_, algorithm) => algorithm,
+            Algorithm::Ecdsa(_, algorithm, _) => algorithm,
+            Algorithm::Ed25519 => &signature::ED25519,
             Algorithm::Hmac(algorithm) => {
                 return Some(Verifier::Hmac(hmac::Key::new(algorithm, &key)));
             }
-        }))
+        };
+        ParsedPublicKey::new(algorithm, key)
+            .ok()
+            .map(Verifier::Public)
     }
 }
 
@@ -203,7 +190,6 @@ impl Signer {
             Signer::Hmac(_) => Vec::new(),
             Signer::Rsa(pair, _) => pair.public_key().as_ref().to_vec(),
             Signer::Ecdsa(pair) => pair.public_key().as_ref().to_vec(),
-            Signer::P521(key) => key.verifying_key().to_sec1_point(false).as_bytes().to_vec(),
             Signer::Ed25519(pair) => pair.public_key().as_ref().to_vec(),
         }
     }
@@ -213,17 +199,13 @@ impl Signer {
         match self {
             Signer::Hmac(key) => Some(hmac::sign(key, message).as_ref().to_vec()),
             Signer::Rsa(pair, encoding) => {
-                let mut signature = vec![0; pair.public().modulus_len()];
+                let mut signature = vec![0; pair.public_modulus_len()];
                 let result = pair.sign(*encoding, &random, message, &mut signature);
                 result.ok().map(|()| signature)
             }
             Signer::Ecdsa(pair) => {
                 let signature = pair.sign(&random, message).ok()?;
                 Some(signature.as_ref().to_vec())
-            }
-            Signer::P521(key) => {
-                let signature: P521Signature = key.sign(message);
-                Some(signature.to_bytes().to_vec())
             }
             Signer::Ed25519(pair) => Some(pair.sign(message).as_ref().to_vec()),
         }
@@ -240,18 +222,11 @@ fn parse_signer(kind: Algorithm, file: &[u8]) -> Result<Signer, KeyError> {
         }
         (
             Algorithm::Ecdsa(algorithm, _, expected_curve),
-            Some(PrivateKey::Ecdsa(curve, scalar)),
-        ) if curve == expected_curve => {
-            let pair = curve.public_key(&scalar).and_then(|public| {
-                let random = SystemRandom::new();
-                EcdsaKeyPair::from_private_key_and_public_key(algorithm, &scalar, &public, &random)
-                    .ok()
-            });
-            pair.map(Signer::Ecdsa)
-        }
-        (Algorithm::P521, Some(PrivateKey::Ecdsa(Curve::P521, scalar))) => {
-            P521SigningKey::from_slice(&scalar).ok().map(Signer::P521)
-        }
+            Some(key @ PrivateKey::Ecdsa(curve, _)),
+        ) if curve == expected_curve => key.to_der().and_then(|der| {
+            let pair = EcdsaKeyPair::from_private_key_der(algorithm, der.secret_der());
+            pair.ok().map(Signer::Ecdsa)
+        }),
         (Algorithm::Ed25519, Some(PrivateKey::Ed25519(seed))) => {
             Ed25519KeyPair::from_seed_unchecked(seed)
                 .ok()
@@ -262,14 +237,14 @@ fn parse_signer(kind: Algorithm, file: &[u8]) -> Result<Signer, KeyError> {
     signer.ok_or(KeyError::Unusable(PRIV_KEY_OPTION))
 }
 
-/// Parses a public key into the form that `ring` takes.
+/// Parses a public key into the form that AWS-LC takes.
 fn parse_public_key(kind: Algorithm, file: &[u8]) -> Option<Vec<u8>> {
     let der = first_pem(file)?;
     let der = certificate_public_key(&der).unwrap_or(der);
     if let Ok(info) = SubjectPublicKeyInfoRef::from_der(&der) {
         return matching_key(kind, &info.algorithm, info.subject_public_key.as_bytes()?);
     }
-    // A legacy (PKCS#1) RSA key is already in the format that `ring` expects.
+    // A legacy (PKCS#1) RSA key is already in the format that AWS-LC expects.
     matches!(kind, Algorithm::Rsa(..)).then_some(der)
 }
 
@@ -283,9 +258,7 @@ fn matching_key(
         Algorithm::Rsa(..) => algorithm.oid == RSA,
         Algorithm::Ecdsa(_, _, Curve::P256) => algorithm.parameters_oid() == Ok(P256),
         Algorithm::Ecdsa(_, _, Curve::P384) => algorithm.parameters_oid() == Ok(P384),
-        Algorithm::Ecdsa(_, _, Curve::P521) | Algorithm::P521 => {
-            algorithm.parameters_oid() == Ok(P521)
-        }
+        Algorithm::Ecdsa(_, _, Curve::P521) => algorithm.parameters_oid() == Ok(P521),
         Algorithm::Ed25519 => algorithm.oid == ED25519,
     };
     is_match.then(|| key.to_vec())
