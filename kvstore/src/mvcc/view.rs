@@ -13,7 +13,6 @@ use super::{
     index::{BelowFloor, Index, NO_FLOOR, Pin},
     interval::KeyInterval,
     keyspace::Keyspace,
-    packed_keys::KeyRef,
     pending::{ReadState, RowValue, VisitPut, missing_row_error},
     revision::Revision,
     row::RowHead,
@@ -327,7 +326,7 @@ impl<'k> ReadView<'k> {
         let mut heads = Vec::new();
         let mut counter = self.counter(limit);
         let mut incomplete = Vec::new();
-        let mut key_buffer = KeyBuffer::default();
+        let mut keys = Arena::default();
         let end = Revision::after(at_rev);
         self.index().scan_heads(interval, end, |key, head| {
             if counter.count < limit {
@@ -336,7 +335,7 @@ impl<'k> ReadView<'k> {
                 }
                 let Generation { create, version } = head.generation.unwrap_or_default();
                 heads.push(KeyValue {
-                    key: key_buffer.add(key),
+                    key: keys.add(key.parts()),
                     create_revision: create,
                     mod_revision: head.revision.main,
                     version,
@@ -367,8 +366,13 @@ impl<'k> ReadView<'k> {
         }
         let use_cache = revisions.len() <= CACHED_READ_ROWS;
         let mut records = vec![KeyValue::default(); revisions.len()];
+        let mut arena = Arena::default();
         self.for_each_put(revisions.iter().copied(), use_cache, &mut |index, row| {
-            records[index] = self.read_state.decode(revisions[index], row.to_bytes())?;
+            let row = match row {
+                RowValue::Shared(row) => row.clone(),
+                RowValue::Borrowed(row) => arena.add([row]),
+            };
+            records[index] = self.read_state.decode(revisions[index], row)?;
             Ok(())
         })?;
         Ok(records)
@@ -462,21 +466,20 @@ impl ScanCounter<'_> {
     }
 }
 
-/// Copies keys into a few shared allocations.
+/// Copies keys or rows into a few shared allocations.
 #[derive(Default)]
-struct KeyBuffer {
+struct Arena {
     buffer: BytesMut,
     bytes: usize,
 }
 
-impl KeyBuffer {
-    /// Each new allocation is as large as all keys copied so far, within these bounds.
+impl Arena {
+    /// Each new allocation is as large as everything copied so far, within these bounds.
     const MIN_BYTES: usize = 256;
     const MAX_BYTES: usize = 64 << 10;
 
-    fn add(&mut self, key: KeyRef<'_>) -> Bytes {
-        let parts = key.parts();
-        let len = parts[0].len() + parts[1].len();
+    fn add<const N: usize>(&mut self, parts: [&[u8]; N]) -> Bytes {
+        let len = parts.iter().map(|part| part.len()).sum();
         if self.buffer.capacity() < len {
             let capacity = self.bytes.clamp(Self::MIN_BYTES, Self::MAX_BYTES);
             self.buffer = BytesMut::with_capacity(capacity.max(len));
