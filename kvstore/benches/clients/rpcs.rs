@@ -3,7 +3,7 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use crate::{
-    BenchResult, MeasurementWindow,
+    BenchResult,
     connection::{Connection, framed},
     error_text, percentiles,
 };
@@ -36,8 +36,8 @@ pub(crate) struct Load {
     pub connections: usize,
     clients_per_connection: usize,
     value_bytes: usize,
-    #[serde(flatten)]
-    span: MeasurementWindow,
+    /// The number of RPCs of all clients together. The first tenth is not measured.
+    calls: usize,
 }
 
 #[derive(Deserialize)]
@@ -79,9 +79,10 @@ pub(crate) async fn run(load: Load) -> BenchResult<Value> {
             }
         }
     }
-    load.span.warm_up().await;
+    clients.wait_for(load.calls / 10).await;
+    println!("measuring");
     let started = Instant::now();
-    load.span.wait_until_end().await;
+    clients.wait_for(load.calls).await;
     let finished = Instant::now();
     let mut rpcs = clients.stop().await?;
     rpcs.retain(|rpc| (started..finished).contains(&rpc.finished_at));
@@ -159,6 +160,7 @@ pub(crate) struct CompletedRpc {
 #[derive(Default)]
 pub(crate) struct Clients {
     stop: Arc<AtomicBool>,
+    completed: Arc<AtomicUsize>,
     tasks: JoinSet<BenchResult<Vec<CompletedRpc>>>,
 }
 
@@ -183,7 +185,7 @@ impl Clients {
         path: &'static str,
         request: impl Fn(u64) -> Bytes + Send + 'static,
     ) {
-        let stop = self.stop.clone();
+        let (stop, completed) = (self.stop.clone(), self.completed.clone());
         self.tasks.spawn(async move {
             let mut rpcs = Vec::new();
             for sequence in 0.. {
@@ -192,6 +194,7 @@ impl Clients {
                 }
                 let started = Instant::now();
                 connection.unary(path, request(sequence)).await?;
+                completed.fetch_add(1, Ordering::Relaxed);
                 let finished_at = Instant::now();
                 let latency = finished_at - started;
                 rpcs.push(CompletedRpc {
@@ -201,6 +204,16 @@ impl Clients {
             }
             Ok(rpcs)
         });
+    }
+
+    /// Waits until this many RPCs have completed, or a client has failed.
+    async fn wait_for(&self, calls: usize) {
+        // Each running client holds a reference to the counter.
+        while self.completed.load(Ordering::Relaxed) < calls
+            && Arc::strong_count(&self.completed) > self.tasks.len()
+        {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
     }
 
     /// Stops the clients after their last response. Returns all completed RPCs.

@@ -3,7 +3,7 @@
 //	features [FLAG…] OURS_BIN_DIR ETCD_BIN_DIR [ROW…]
 //
 // Each directory holds etcd, etcdctl and etcdutl. ROW is the start of a row's name, such as "watch/"; without
-// one, all rows run. The exit status is 1 if any row's CPU ratio is above 0.5, or if a row fails. Linux only.
+// one, all rows run. A figure that misses its goal is bold, and makes the exit status 1, as does a failed row. Linux only.
 //
 // The main figure is CPU time per operation, because it changes least on a busy machine. It counts the servers,
 // except that the rows of a proxy or a tool count only that program. The two sides take turns, and each figure is
@@ -18,6 +18,7 @@ package main
 import (
 	"flag"
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"os"
 	"slices"
@@ -25,8 +26,19 @@ import (
 	"strings"
 )
 
-// The highest acceptable ratio of our CPU time to etcd's.
-const limit = 0.5
+// The highest acceptable cost at ten times the size, relative to the smaller one.
+const maxGrowth = 15
+
+// limits returns the highest acceptable ratios of our CPU time and wall time to etcd's.
+func limits(name string) (cpu, wall float64) {
+	switch {
+	case strings.HasSuffix(name, "-login"): // both servers mostly run bcrypt
+		return 1.05, 1.05
+	case name == "cluster/idle-watches-leases", name == "lease/grant-put-expire": // the wall time is a fixed wait
+		return 0.5, math.Inf(1)
+	}
+	return 0.5, 1
+}
 
 var (
 	rounds   = flag.Int("rounds", 3, "measurements of each row on each side")
@@ -106,15 +118,22 @@ func (g group) run(oursDir, etcdDir string) bool {
 				break
 			}
 			ours, etcd := both[0], both[1]
+			mark := func(text string, isMissed bool) string {
+				if !isMissed {
+					return text
+				}
+				ok = false
+				return "**" + text + "**"
+			}
 			if i > 0 {
-				growth = fmt.Sprintf("%.1f / %.1f", ours.cpu/smaller[0].cpu, etcd.cpu/smaller[1].cpu)
+				factor := ours.cpu / smaller[0].cpu
+				growth = mark(fmt.Sprintf("%.1f / %.1f", factor, etcd.cpu/smaller[1].cpu), factor > maxGrowth)
 			}
-			ratio := strconv.FormatFloat(ours.cpu/etcd.cpu, 'g', 3, 64)
-			if ours.cpu > limit*etcd.cpu {
-				ratio, ok = "**"+ratio+"**", false
-			}
+			maxCPU, maxWall := limits(r.name)
+			ratio := mark(strconv.FormatFloat(ours.cpu/etcd.cpu, 'g', 3, 64), ours.cpu > maxCPU*etcd.cpu)
+			wall := mark(pair(ours.wall, etcd.wall), ours.wall > maxWall*etcd.wall)
 			fmt.Printf("| %s | %s | %s | %s | %s | %s | %s |\n", name, r.unit, pair(ours.cpu, etcd.cpu), ratio, growth,
-				pair(ours.wall, etcd.wall), pair(ours.peak, etcd.peak))
+				wall, pair(ours.peak, etcd.peak))
 			smaller = both
 		}
 	}

@@ -1,4 +1,4 @@
-//! `cargo xtask bench generator`: runs two cases of `requests` with etcd's own load generator, `tools/benchmark`.
+//! `cargo xtask bench generator`: runs three cases of `requests` with etcd's own load generator, `tools/benchmark`.
 //!
 //! It uses etcd's Go client, which sends more metadata and pings than this workspace's client, and uses more CPU
 //! itself.
@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 
 use super::{
     measurement::Measurement,
-    requests::{Concurrency, MANY_CLIENTS, VALUE_BYTES, standard_measurements},
+    requests::{Concurrency, MANY_CLIENTS, ONE_CLIENT, VALUE_BYTES, standard_measurements},
     rounds::{Case, Server, multi_round},
 };
 use crate::{
@@ -15,40 +15,55 @@ use crate::{
     go_etcd, workspace,
 };
 
-const REQUESTS_PER_ROUND: usize = 30_000;
+/// This client is slower, so its rounds are shorter.
+const MAX_REQUESTS_PER_ROUND: usize = 30_000;
 /// The key that all ranges read.
 const KEY: &str = "read";
 
 pub const CASES: &[Case] = &[
-    multi_round("generator, put, 1000 clients", put),
+    multi_round("generator, put, 1000 clients", |server| {
+        put(server, MANY_CLIENTS)
+    }),
     multi_round("generator, linearizable range, 1000 clients", range),
+    Case {
+        members: 1,
+        ..multi_round("generator, put, 1 client, one member", |server| {
+            put(server, ONE_CLIENT)
+        })
+    },
 ];
 
-fn put(server: &Server) -> Result<Vec<Measurement>> {
+fn put(server: &Server, concurrency: Concurrency) -> Result<Vec<Measurement>> {
     let load = format!("put --val-size {VALUE_BYTES} --key-space-size 100000");
-    run(server, &load)
+    run(server, &load, concurrency)
 }
 
 fn range(server: &Server) -> Result<Vec<Measurement>> {
     let value = [b'v'; VALUE_BYTES];
     block_on(async { Client::lazy(&server.endpoint)?.put(KEY, value).await })?;
-    run(server, &format!("range {KEY} --consistency l"))
+    run(
+        server,
+        &format!("range {KEY} --consistency l"),
+        MANY_CLIENTS,
+    )
 }
 
 /// Runs the generator, and measures the CPU time of the servers.
-fn run(server: &Server, load: &str) -> Result<Vec<Measurement>> {
+fn run(server: &Server, load: &str, concurrency: Concurrency) -> Result<Vec<Measurement>> {
     let Concurrency {
         connections,
         clients_per_connection,
-    } = MANY_CLIENTS;
+        requests,
+    } = concurrency;
+    let requests = requests.min(MAX_REQUESTS_PER_ROUND);
     let clients = connections * clients_per_connection;
     let urls = server.endpoints[..connections.min(server.endpoints.len())].join(",");
-    let options = format!("--conns {connections} --clients {clients} --total {REQUESTS_PER_ROUND}");
+    let options = format!("--conns {connections} --clients {clients} --total {requests}");
     let mut generator = workspace::new_command(go_etcd::load_generator()?);
     generator.args(format!("{load} {options} --precise --endpoints {urls}").split(' '));
     let before = server.cluster_cpu_seconds()?;
     let report = workspace::output_of(&mut generator)?;
-    let cpu_us = (server.cluster_cpu_seconds()? - before) * 1e6 / REQUESTS_PER_ROUND as f64;
+    let cpu_us = (server.cluster_cpu_seconds()? - before) * 1e6 / requests as f64;
     let [rate, median, p99] =
         parse_report(&report).with_context(|| format!("it reports:\n{report}"))?;
     Ok(standard_measurements([

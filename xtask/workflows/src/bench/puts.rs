@@ -2,10 +2,12 @@
 
 use std::{
     ops::Range,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use anyhow::Result;
+use rand::{SeedableRng, rngs::StdRng, seq::SliceRandom};
 use testkit::request::{self, put};
 
 use super::percentile;
@@ -29,17 +31,21 @@ pub fn key_name(number: u64) -> String {
     format!("bench/{number:08}")
 }
 
-/// Puts the keys with these numbers.
+/// Puts the keys with these numbers. As in a real cluster, they are not written in the order of their names.
 pub async fn load(endpoint: &str, keys: Range<u64>, value_bytes: usize) -> Result<()> {
     let clients = vec![Client::lazy(endpoint)?; LOADERS];
     let per_txn = (MAX_TXN_BYTES / value_bytes.max(1) as u64).clamp(1, MAX_TXN_KEYS);
-    let end = keys.end;
-    let batch_starts = keys.step_by(per_txn as usize);
-    let write = move |client: Client, first: u64| async move {
-        let put = |key: u64| put(key_name(key), vec![b'v'; value_bytes]);
-        let txn = request::txn((first..end.min(first + per_txn)).map(put));
-        with_retries(|| client.call(txn.clone())).await?;
-        Ok(())
+    let mut keys = Vec::from_iter(keys);
+    keys.shuffle(&mut StdRng::seed_from_u64(0));
+    let batch_starts = (0..keys.len()).step_by(per_txn as usize);
+    let keys = Arc::<[u64]>::from(keys);
+    let write = move |client: Client, start: usize| {
+        let batch = keys[start..].iter().take(per_txn as usize);
+        let txn = request::txn(batch.map(|key| put(key_name(*key), vec![b'v'; value_bytes])));
+        async move {
+            with_retries(|| client.call(txn.clone())).await?;
+            Ok(())
+        }
     };
     distribute(clients, batch_starts, write).await
 }

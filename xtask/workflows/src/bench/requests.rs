@@ -3,7 +3,7 @@
 //! A single client sends its puts to the leader, because a put through a follower takes an extra hop. Multiple clients
 //! are spread over all members.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use anyhow::Result;
 use serde_json::json;
@@ -18,26 +18,25 @@ use super::{
     usage::thread_cpu_seconds,
 };
 
-/// Length of one round.
-const ROUND_DURATION: Duration = Duration::from_secs(3);
-/// Time at the start of a round that is not measured.
-const WARM_UP: Duration = Duration::from_millis(500);
 /// Size of a value.
 pub const VALUE_BYTES: usize = 256;
 /// The load of the single-client cases.
 pub const ONE_CLIENT: Concurrency = Concurrency {
     connections: 1,
     clients_per_connection: 1,
+    requests: 5000,
 };
 /// The load of the cases with eight clients, each on its own connection.
 const EIGHT_CLIENTS: Concurrency = Concurrency {
     connections: 8,
     clients_per_connection: 1,
+    requests: 15_000,
 };
 /// The load of the high-concurrency cases.
 pub const MANY_CLIENTS: Concurrency = Concurrency {
     connections: 100,
     clients_per_connection: 10,
+    requests: 100_000,
 };
 /// The names of node-bin's threads that every put passes through, each with its measurement. The busiest of them bounds
 /// the throughput on a machine with more cores.
@@ -83,9 +82,11 @@ const MANY_RANGES: Case = multi_round("linearizable range, 1000 clients", |serve
 pub struct Concurrency {
     pub connections: usize,
     pub clients_per_connection: usize,
+    /// The number of requests in a round. It is fixed, so that the faster server does not store more.
+    pub requests: usize,
 }
 
-/// Sends requests from all clients for [`ROUND_DURATION`], and measures the CPU time of the servers.
+/// Sends one round of requests, and measures the CPU time of the servers.
 pub fn run_requests(
     server: &Server,
     operation: &str,
@@ -94,6 +95,7 @@ pub fn run_requests(
     let Concurrency {
         connections,
         clients_per_connection,
+        requests,
     } = concurrency;
     let load = json!({
         "load": "calls",
@@ -103,8 +105,7 @@ pub fn run_requests(
         "connections": connections,
         "clients_per_connection": clients_per_connection,
         "value_bytes": VALUE_BYTES,
-        "warm_up_ms": WARM_UP.as_millis(),
-        "length_ms": ROUND_DURATION.as_millis(),
+        "calls": requests,
     });
     let mut running_load = server.clients.start(&load)?;
     let cpu_before = server.cluster_cpu_seconds()?;

@@ -147,8 +147,7 @@ fn puts_per_second(server: &Server<'_>) -> Result<f64> {
         "connections": PUT_CLIENTS,
         "clients_per_connection": 1,
         "value_bytes": VALUE_BYTES,
-        "warm_up_ms": WARM_UP.as_millis(),
-        "length_ms": ROUND_DURATION.as_millis(),
+        "calls": 10_000,
     });
     let result = server.run(&load)?;
     Ok(result.measurement("/calls")? / result.measurement("/seconds")?)
