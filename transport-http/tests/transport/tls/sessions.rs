@@ -1,6 +1,6 @@
 //! A client resumes its session for as long as its certificate is valid, and gets a full handshake after that.
 
-use std::sync::Arc;
+use std::{path::PathBuf, sync::Arc};
 
 use rustls::{
     ClientConfig, HandshakeKind, RootCertStore, SupportedProtocolVersion,
@@ -23,9 +23,7 @@ fn client(
     group: &'static dyn SupportedKxGroup,
 ) -> Arc<ClientConfig> {
     let settings = files.settings();
-    let certificate = |path: Option<_>| {
-        CertificateDer::from_pem_file::<std::path::PathBuf>(path.unwrap()).unwrap()
-    };
+    let certificate = |path: Option<PathBuf>| CertificateDer::from_pem_file(path.unwrap()).unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(certificate(settings.trusted_ca_file)).unwrap();
     let key = PrivateKeyDer::from_pem_file(settings.key_file.unwrap()).unwrap();
