@@ -253,7 +253,7 @@ fn unusable_files_are_named_in_the_startup_error() {
         (
             "key.pem",
             "-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n",
-            "supported are RSA of 1024 to 8192 bits, ECDSA on P-256, P-384 or P-521, and Ed25519",
+            "supported are RSA of 1024 to 8192 bits, ECDSA on P-256, P-384 or P-521, Ed25519 and ML-DSA",
         ),
         (
             "key.pem",
