@@ -133,16 +133,16 @@ fn find_in_leaf(
     keys: &[&[u8]],
     indexes: Range<usize>,
 ) -> impl Iterator<Item = (usize, usize)> {
-    let mut next = None;
+    let mut next = 0;
     indexes.filter_map(move |index| {
-        let key = keys[index];
-        let position = match next {
-            None => leaf.search_cold(key)?,
-            // Consecutive rows are the common case, and need no search.
-            Some(next) if next < leaf.len() && compare(leaf.key(next), key).is_eq() => next,
-            Some(_) => leaf.search(key).ok()?,
+        // Consecutive rows are the common case, and need no search.
+        let is_next = next < leaf.len() && compare(leaf.key(next), keys[index]).is_eq();
+        let position = if is_next {
+            next
+        } else {
+            leaf.search(keys[index]).ok()?
         };
-        next = Some(position + 1);
+        next = position + 1;
         Some((index, position))
     })
 }

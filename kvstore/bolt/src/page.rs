@@ -21,9 +21,6 @@ use super::{
 /// Maximum page length in bytes: enough for the maximum number of elements plus one row of the maximum size.
 const MAX_BYTES: u64 = VALUE_BYTES_MAX as u64 + (4 << 20);
 
-/// Pages with more elements are always binary-searched.
-const MAX_LINEAR_SEARCH: usize = 24;
-
 /// A leaf or branch with its overflow pages.
 #[derive(Clone, Debug)]
 pub(super) struct Page {
@@ -275,17 +272,6 @@ impl Page {
             }
         }
         Err(low)
-    }
-
-    /// Like [`Self::search`], for a page that is not in the processor's cache. Each step of a binary search would wait for
-    /// memory, whereas comparisons with every key can wait at the same time.
-    pub(crate) fn search_cold(&self, key: &[u8]) -> Option<usize> {
-        if self.count > MAX_LINEAR_SEARCH {
-            return self.search(key).ok();
-        }
-        let is_before = |index| usize::from(compare(self.key(index), key).is_lt());
-        let index = (0..self.count).map(is_before).sum();
-        (index < self.count && compare(self.key(index), key).is_eq()).then_some(index)
     }
 
     /// Returns the indexes of the elements whose keys are within the bounds.

@@ -33,6 +33,10 @@ use super::{
 };
 use crate::{cancellation::Cancellation, error::ApplyError, fields::field_len};
 
+/// Each jump to a distant row reads another page. A response is scattered if it jumps more often than once in this many
+/// bytes, because it then reads several times its own length.
+const BYTES_PER_JUMP: u64 = 2048;
+
 /// An encoded response that is read in chunks. Its memory usage is independent of the response size, except that sorted
 /// ranges keep a list of their rows. Like the [`Deferred`] that it was created from, it delays compaction.
 ///
@@ -58,6 +62,7 @@ pub struct StreamedResponse {
     bytes_left: u64,
     record_bytes_max: usize,
     counts: (usize, i64),
+    is_scattered: bool,
     pin: Arc<ReadPin>,
 }
 
@@ -94,11 +99,12 @@ impl StreamedResponse {
         deferred: &Deferred,
         cancellation: &Cancellation,
     ) -> Result<StreamedResponse, ApplyError> {
-        let (message, record_bytes_max) = deferred.pin.with_view(cancellation, |view| {
+        let (message, record_bytes_max, jumps) = deferred.pin.with_view(cancellation, |view| {
             let mut planner = Planner::new(view, deferred);
             Ok((
                 planner.plan_message(&deferred.response)?,
                 planner.record_bytes_max,
+                planner.jumps,
             ))
         })?;
         Ok(StreamedResponse {
@@ -106,6 +112,7 @@ impl StreamedResponse {
             bytes_left: message.bytes,
             record_bytes_max,
             counts: message.counts,
+            is_scattered: jumps as u64 * BYTES_PER_JUMP > message.bytes,
             pin: deferred.pin.clone(),
         })
     }
@@ -163,6 +170,24 @@ impl StreamedResponse {
         out: &mut Vec<u8>,
     ) -> Result<Option<LocatedRows>, ApplyError> {
         self.advance(bytes, out, true)
+    }
+
+    /// Whether the next rows are scattered over the database. Longer reads are then much cheaper, because each of them
+    /// visits a page once for all of its rows.
+    pub fn gains_from_long_reads(&self) -> bool {
+        self.is_scattered
+            && matches!(
+                self.parts.front(),
+                Some(Part::Scanned(..) | Part::Listed(..))
+            )
+    }
+
+    /// Puts back the bytes of the last read, so that the next reads return them again.
+    pub fn unread(&mut self, bytes: Vec<u8>) {
+        if !bytes.is_empty() {
+            self.bytes_left += bytes.len() as u64;
+            self.parts.push_front(Part::Encoded(bytes.into()));
+        }
     }
 
     fn advance(

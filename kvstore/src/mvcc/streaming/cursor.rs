@@ -46,6 +46,16 @@ impl RowRef {
     }
 }
 
+/// Counts the rows that were written far from the one before them.
+pub(super) fn count_jumps(rows: impl Iterator<Item = RowRef> + Clone) -> usize {
+    /// The rows of this many revisions share a few pages, unless they are large.
+    const NEAR_REVISIONS: u64 = 16;
+    let pairs = rows.clone().zip(rows.skip(1));
+    pairs
+        .filter(|(a, b)| a.main.abs_diff(b.main) > NEAR_REVISIONS)
+        .count()
+}
+
 /// A key-value record that passes the request's revision filters.
 pub(super) struct Record {
     pub row: RowRef,
@@ -78,6 +88,14 @@ impl Batch {
             version: record.generation.version,
             lease: record.lease,
         }
+    }
+
+    /// Returns the rows that must be read to return the records.
+    pub(super) fn rows_to_read(&self) -> impl Iterator<Item = RowRef> + Clone {
+        let records = self.records.iter();
+        records
+            .filter(|record| !self.is_keys_only || record.lease != 0)
+            .map(|record| record.row)
     }
 
     /// Returns the encoded length of a record as a field of the response.

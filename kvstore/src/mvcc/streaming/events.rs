@@ -102,6 +102,7 @@ impl EventCursor {
             .into(),
             record_bytes_max,
             counts: (count, 0),
+            is_scattered: false,
             pin: pin.clone(),
         };
         Ok((response, first_key))

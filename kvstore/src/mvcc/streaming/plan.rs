@@ -9,7 +9,7 @@ use prost::Message;
 
 use super::{
     Part,
-    cursor::{BATCH_WORK, Cursor},
+    cursor::{BATCH_WORK, Cursor, count_jumps},
     field_prefix,
     sorted::sort,
 };
@@ -103,6 +103,8 @@ pub(super) struct Planner<'p> {
     buffer_budget: usize,
     /// The length of the longest record that will be read from the backend.
     pub record_bytes_max: usize,
+    /// See [`count_jumps`].
+    pub jumps: usize,
 }
 
 impl<'p> Planner<'p> {
@@ -113,6 +115,7 @@ impl<'p> Planner<'p> {
             operation: 0,
             buffer_budget: MAX_BUFFERED_BYTES,
             record_bytes_max: 0,
+            jumps: 0,
         }
     }
 
@@ -188,6 +191,7 @@ impl<'p> Planner<'p> {
         while !cursor.is_done() {
             let batch = cursor.next_batch(self.view, BATCH_WORK)?;
             record_count += batch.records.len();
+            self.jumps += count_jumps(batch.rows_to_read());
             for length in batch.records.iter().map(|record| batch.encoded_len(record)) {
                 bytes += length as u64;
                 self.record_bytes_max = self.record_bytes_max.max(length);
@@ -227,6 +231,7 @@ impl<'p> Planner<'p> {
             Layout::from_encoded(heads)
         } else {
             let rows: VecDeque<_> = records.map(|record| record.row).collect();
+            self.jumps += count_jumps(rows.iter().copied());
             let lengths = rows.iter().map(|row| field_len(row.len()));
             self.record_bytes_max = lengths.clone().fold(self.record_bytes_max, usize::max);
             let bytes = lengths.map(|length| length as u64).sum();

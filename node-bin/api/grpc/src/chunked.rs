@@ -6,6 +6,8 @@
 //! Most of a long range's cost is in copying its rows, which runs at a low priority so that writes go first. Finding the
 //! rows takes the key index's lock, so that step runs at normal priority: a thread that is preempted while it holds the
 //! lock stalls every write.
+//!
+//! If the rows are scattered and the budget has memory to spare, many chunks are read at once and kept in the response.
 
 use std::pin::pin;
 
@@ -23,6 +25,9 @@ use super::{
     frames::PREFIX_BYTES,
     long_work::{Summary, UnaryResponse},
 };
+
+/// The lengths to try for reading ahead.
+const READ_AHEAD_BYTES: [usize; 4] = [16 << 20, 8 << 20, 4 << 20, 2 << 20];
 
 /// An RPC response, either complete or to be read in chunks.
 pub enum MaybeChunked<A> {
@@ -60,6 +65,8 @@ pub struct ChunkedResponse {
     response: StreamedResponse,
     /// The permit for the memory that the response holds between chunks.
     permit: Permit,
+    /// The permit for what was last read ahead.
+    read_ahead_permit: Option<Permit>,
     disk_threads: DiskThreads,
     bulk_threads: DiskThreads,
     /// Whether the request has modified the store.
@@ -78,6 +85,7 @@ impl ChunkedResponse {
             is_applied: false,
             response,
             permit,
+            read_ahead_permit: None,
             disk_threads: offload.disk().clone(),
             bulk_threads: offload.bulk().clone(),
         })
@@ -134,6 +142,9 @@ impl ChunkedResponse {
     where
         C: FnMut(Vec<u8>) -> Result<Vec<u8>> + Send + 'static,
     {
+        if self.response.gains_from_long_reads() {
+            self = self.read_ahead().await?;
+        }
         let account = self.permit.account();
         let mut read_permit = account.acquire(Kind::Read, CHUNK_BYTES).await?;
         let chunk_bytes = account.chunk_bytes();
@@ -174,6 +185,37 @@ impl ChunkedResponse {
             Ok((chunk.into(), rest.map(|rest| (rest, convert))))
         };
         // This future is not polled while its client is not reading, so a separate task must release the read permit.
+        joined(tokio::spawn(read)).await?
+    }
+
+    /// Reads several megabytes and puts them back into the response, unless that memory is needed elsewhere.
+    async fn read_ahead(mut self) -> Result<ChunkedResponse> {
+        self.read_ahead_permit = None;
+        let account = self.permit.account().clone();
+        // The lists of rows take about as much memory again, until the rows have been copied.
+        let is_affordable =
+            |bytes: &usize| account.can_spare(2 * self.response.max_chunk_bytes(*bytes));
+        let Some(bytes) = READ_AHEAD_BYTES.into_iter().find(is_affordable) else {
+            return Ok(self);
+        };
+        let max_bytes = self.response.max_chunk_bytes(bytes);
+        let mut permit = account.charge(Kind::Retained, 2 * max_bytes);
+        let read_permit = account.acquire(Kind::Read, CHUNK_BYTES).await?;
+        let (disk_threads, bulk_threads) = (self.disk_threads.clone(), self.bulk_threads.clone());
+        let locate = move || -> Result<_> {
+            let mut buffer = Vec::new();
+            let rows = self.response.locate(bytes, &mut buffer)?;
+            // The threads own the permits, because they continue if the request is canceled.
+            Ok(move || -> Result<_> {
+                let _read_permit = read_permit;
+                rows.map(|rows| rows.copy_to(&mut buffer)).transpose()?;
+                permit.resize(buffer.capacity());
+                self.read_ahead_permit = Some(permit);
+                self.response.unread(buffer);
+                Ok(self)
+            })
+        };
+        let read = async move { bulk_threads.run(disk_threads.run(locate).await??).await? };
         joined(tokio::spawn(read)).await?
     }
 

@@ -107,6 +107,29 @@ async fn under_memory_pressure_stalled_clients_hold_small_chunks_and_finish_late
 }
 
 #[tokio::test]
+async fn scattered_rows_are_read_ahead_only_with_memory_to_spare() {
+    const KEYS: usize = 12_000;
+    for has_memory in [true, false] {
+        let server = match has_memory {
+            true => Server::start().await,
+            false => Server::with_small_budget(NEVER, NEVER).await,
+        };
+        for key in (0..KEYS).map(|index| index * 7919 % KEYS) {
+            let put = internal!(put = request::put(format!("k{key:05}"), "v".repeat(300)));
+            server.member.apply(put).unwrap();
+        }
+        server.member.flush();
+        let expected = frames::encode(&server.full_response(&all_keys()));
+        let _reserved = (!has_memory).then(|| server.reserve_most_of_budget());
+        let before = server.member.disk.bytes_read();
+        assert!(read_to_end(server.start_unread_range(&all_keys()).await).await == expected);
+        let bytes_read = server.member.disk.bytes_read() - before;
+        assert_eq!(bytes_read < 4 * expected.len(), has_memory, "{bytes_read}");
+        server.stop_when_drained().await;
+    }
+}
+
+#[tokio::test]
 async fn a_sorted_range_waits_for_memory_while_an_unsorted_one_proceeds() {
     let server = Server::with_small_budget(NEVER, NEVER).await;
     server.fill(3 * KEYS, "v");
