@@ -28,6 +28,9 @@ use crate::{
 /// Keeping them avoids reading a short range twice.
 const MAX_BUFFERED_BYTES: usize = if cfg!(test) { 256 } else { 256 << 10 };
 
+/// The limit is this many times higher for keys with leases, whose rows would have to be read twice.
+const LEASED_BUFFER_FACTOR: usize = 16;
+
 /// Returns the tag of a length-delimited field.
 const fn field_tag(number: u8) -> u8 {
     number << 3 | 2
@@ -188,6 +191,7 @@ impl<'p> Planner<'p> {
         let mut record_count = 0;
         let mut bytes = 0;
         let mut buffered = read.request.keys_only.then(Vec::new);
+        let mut buffer_limit = self.buffer_budget;
         while !cursor.is_done() {
             let batch = cursor.next_batch(self.view, BATCH_WORK)?;
             record_count += batch.records.len();
@@ -196,7 +200,10 @@ impl<'p> Planner<'p> {
                 bytes += length as u64;
                 self.record_bytes_max = self.record_bytes_max.max(length);
             }
-            buffered = buffered.filter(|_| bytes <= self.buffer_budget as u64);
+            if batch.rows_to_read().next().is_some() {
+                buffer_limit = LEASED_BUFFER_FACTOR * self.buffer_budget;
+            }
+            buffered = buffered.filter(|_| bytes <= buffer_limit as u64);
             if let Some(buffered) = &mut buffered {
                 (batch.records.iter()).for_each(|record| batch.write_head(field, record, buffered));
             }
@@ -208,7 +215,7 @@ impl<'p> Planner<'p> {
         }
         let part = match buffered {
             Some(buffered) => {
-                self.buffer_budget -= buffered.len();
+                self.buffer_budget = self.buffer_budget.saturating_sub(buffered.len());
                 Part::Encoded(buffered.into())
             }
             None => Part::Scanned(field, Box::new(Cursor::new(read, record_count))),
