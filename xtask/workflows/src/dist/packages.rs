@@ -181,12 +181,36 @@ fn copy_manual(dir: &Path, to: &Path) -> Result<()> {
         let extension = path.extension().and_then(OsStr::to_str);
         if entry.path().is_dir() {
             copy_manual(&path, to)?;
-        } else if matches!(extension, Some("md" | "png" | "svg")) {
+        } else if extension == Some("md") {
+            let page = replace_outside_links(&workspace::read(&entry.path())?, dir);
+            write_file(&to.join(path), page, 0o644)?;
+        } else if matches!(extension, Some("png" | "svg")) {
             let bytes = fs::read(entry.path()).with_context(error_context)?;
             write_file(&to.join(path), bytes, 0o644)?;
         }
     }
     Ok(())
+}
+
+/// Replaces each link that leads out of the manual with its text and the path of its target, which is not packaged. `dir`
+/// is the directory of the page.
+fn replace_outside_links(page: &str, dir: &Path) -> String {
+    let mut pieces = page.split("](../");
+    let mut result = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        let (target, rest) = piece.split_once(')').unwrap_or((piece, ""));
+        let file = target.split('#').next().unwrap_or_default();
+        let parent = dir.ancestors().nth(1 + file.matches("../").count());
+        let path = parent.unwrap_or(dir).join(file.trim_start_matches("../"));
+        match result.rfind('[') {
+            Some(start) if !path.starts_with(MANUAL_DIR) => {
+                result.remove(start);
+                result += &format!(" (`{}` in the repository){rest}", path.display());
+            }
+            _ => result += &format!("](../{piece}"),
+        }
+    }
+    result
 }
 
 /// Copies a file of the workspace.
@@ -197,6 +221,40 @@ fn copy(name: &str, to: &Path, mode: u32) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_links_that_leave_the_manual_are_replaced() {
+        let page = "[a](b.md), [c](../d.md#e) and [the\n`f`](../../../g/README.md#h).";
+        assert_eq!(
+            replace_outside_links(page, &Path::new(MANUAL_DIR).join("runbooks")),
+            "[a](b.md), [c](../d.md#e) and the\n`f` (`g/README.md` in the repository)."
+        );
+    }
+
+    #[test]
+    fn every_link_in_the_packaged_manual_has_a_target() {
+        let package = tempfile::tempdir().unwrap();
+        copy_manual(Path::new(MANUAL_DIR), package.path()).unwrap();
+        let manual = package.path().join(MANUAL_DIR);
+        let mut links = 0;
+        for dir in [manual.join("runbooks"), manual] {
+            for path in fs::read_dir(&dir)
+                .unwrap()
+                .map(|entry| entry.unwrap().path())
+            {
+                let page = fs::read_to_string(&path).unwrap_or_default();
+                let targets = page
+                    .split("](")
+                    .skip(1)
+                    .flat_map(|rest| rest.split([')', '#']).next());
+                for target in targets.filter(|target| !target.contains(':')) {
+                    assert!(dir.join(target).exists(), "{}: {target}", path.display());
+                    links += 1;
+                }
+            }
+        }
+        assert!(links > 100);
+    }
 
     #[test]
     fn systemd_unit_does_not_start_empty_if_another_packages_data_dir_exists() {
