@@ -36,8 +36,8 @@ pub(super) static PKCS1_SHA512: &dyn SignatureVerificationAlgorithm = &Rsa {
     fallback_verifier: PublicKey::pkcs1v15_verify::<Sha512>,
 };
 
-/// Signature lengths of the keys that AWS-LC accepts, in bytes.
-const COMMON_SIGNATURE_BYTES: RangeInclusive<usize> = 2048 / 8..=8192 / 8;
+/// The key sizes that AWS-LC accepts, in bits.
+const COMMON_BITS: RangeInclusive<u32> = 2048..=8192;
 
 /// Supported RSA key sizes, in bits. The maximum, which is the same as OpenSSL's, bounds the cost of a verification.
 const RSA_BITS: RangeInclusive<usize> = 1024..=16384;
@@ -58,15 +58,14 @@ impl SignatureVerificationAlgorithm for Rsa {
         message: &[u8],
         signature: &[u8],
     ) -> Result<(), InvalidSignature> {
-        // A signature is as long as the modulus of its key.
-        if COMMON_SIGNATURE_BYTES.contains(&signature.len()) {
+        let key = RsaPublicKeyRef::from_der(public_key).map_err(|_| InvalidSignature)?;
+        let [modulus, exponent] = [key.modulus, key.public_exponent]
+            .map(|number| BoxedUint::from_be_slice_vartime(number.as_bytes()));
+        if COMMON_BITS.contains(&modulus.bits_vartime()) {
             return self
                 .verifier
                 .verify_signature(public_key, message, signature);
         }
-        let key = RsaPublicKeyRef::from_der(public_key).map_err(|_| InvalidSignature)?;
-        let [modulus, exponent] = [key.modulus, key.public_exponent]
-            .map(|number| BoxedUint::from_be_slice_vartime(number.as_bytes()));
         let key = PublicKey::new_with_size_limits(modulus, exponent, RSA_BITS);
         let key = key.map_err(|_| InvalidSignature)?;
         (self.fallback_verifier)(&key, message, signature).map_err(|_| InvalidSignature)

@@ -51,8 +51,8 @@ pub(super) fn from_chain_error(error: ChainError) -> Error {
         ),
         ChainError::UnknownKeyType => (
             HandshakeCause::BadCertificate,
-            "cannot verify signature: unknown kind of key; supported are RSA, ECDSA on P-256, P-384 and P-521, and \
-             Ed25519",
+            "cannot verify signature: unknown kind of key; supported are RSA, ECDSA on P-256, P-384 and P-521, \
+             Ed25519 and ML-DSA",
         ),
         ChainError::LargeExponent => (
             HandshakeCause::BadCertificate,

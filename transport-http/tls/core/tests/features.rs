@@ -85,6 +85,7 @@ async fn ordinary_certificates_need_no_feature() {
 async fn an_uncommon_signature_is_verified_or_reports_the_missing_feature() {
     for (kind, cause) in [
         ("rsa-1024-authority", "an RSA key of less than 2048 bits"),
+        ("rsa-2047-authority", "an RSA key of less than 2048 bits"),
         ("rsa-16384-authority", "an RSA key of more than 8192 bits"),
     ] {
         let [client_error, _] = errors("p256", kind).await;

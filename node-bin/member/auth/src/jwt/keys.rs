@@ -27,7 +27,7 @@ pub(crate) enum KeyError {
     #[error("{0} contains no key for this signing method")]
     Unusable(&'static str),
     /// AWS-LC rejects the RSA key.
-    #[error("priv-key is not a supported RSA key; use 2048 to 8192 bits and two primes")]
+    #[error("the RSA key is not supported; use 2048 to 8192 bits and two primes")]
     UnsupportedRsa,
     /// The public key does not belong to the private key.
     #[error("the public and the private key do not match")]
@@ -144,6 +144,12 @@ impl Keys {
         let key = derived_public
             .or(public)
             .ok_or(KeyError::Missing("priv-key or pub-key"))?;
+        let bits = signature::RsaParameters::public_modulus_len(&key);
+        if matches!(method.kind, Algorithm::Rsa(..))
+            && bits.is_ok_and(|bits| !(2048..=8192).contains(&bits))
+        {
+            return Err(KeyError::UnsupportedRsa);
+        }
         let verifier = Verifier::new(method.kind, key).ok_or(KeyError::Unusable(PUB_KEY_OPTION))?;
         Ok(Keys { signer, verifier })
     }

@@ -141,6 +141,13 @@ fn a_public_key_verifies_and_cannot_sign() {
 }
 
 #[test]
+fn a_public_key_that_cannot_verify_any_token_is_rejected() {
+    let options = [("sign-method", "RS256"), ("pub-key", "rsa-2047.pub.pem")];
+    let error = tokens(&options).err().unwrap().to_string();
+    assert!(error.contains("2048 to 8192 bits"), "{error}");
+}
+
+#[test]
 fn a_public_key_may_be_given_as_a_certificate() {
     let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let certificate = rcgen::CertificateParams::new(vec!["etcd".to_string()])
