@@ -121,6 +121,7 @@ impl PageFile {
         &self,
         page_id: u64,
         high_water: u64,
+        may_evict: bool,
     ) -> Result<PageOrLeafIndex, BoltError> {
         if let Some(leaf) = self.leaves.get(page_id) {
             return Ok(leaf.into());
@@ -129,7 +130,7 @@ impl PageFile {
         if let PageOrLeafIndex::Page(page) = &node
             && page.is_leaf
         {
-            self.leaves.insert(page);
+            self.leaves.insert(page, may_evict);
         }
         Ok(node)
     }

@@ -40,17 +40,18 @@ impl LeafCache {
         slot.as_ref().filter(|leaf| leaf.id == page_id).cloned()
     }
 
-    /// Caches a leaf that has an allocation of its own. Longer leaves are ignored.
-    pub(super) fn insert(&self, leaf: &Page) {
+    /// Caches a leaf that has an allocation of its own, if its slot is free or `may_evict` is set. Longer leaves are ignored.
+    pub(super) fn insert(&self, leaf: &Page, may_evict: bool) {
         if self.capacity == 0 || leaf.as_ref().len() != self.page_size {
             return;
         }
         self.slots
             .get_or_init(|| (0..self.capacity).map(|_| Slot::default()).collect());
+        let slot = self.slot(leaf.id).map(Slot::lock);
         // The previous leaf is freed after the lock has been released.
-        let _previous = self
-            .slot(leaf.id)
-            .map(|slot| slot.lock().replace(leaf.clone()));
+        let _previous = slot
+            .filter(|slot| may_evict || slot.is_none())
+            .map(|mut slot| slot.replace(leaf.clone()));
     }
 
     pub(super) fn remove(&self, page_id: u64) {

@@ -10,6 +10,9 @@ use super::{
     page::{Page, compare},
 };
 
+/// A lookup of more keys only fills free slots of the leaf cache, so that it does not evict the leaves in frequent use.
+const MAX_EVICTING_KEYS: usize = 10_000;
+
 /// A lookup in progress. Ranges of `usize` are indexes into `keys`.
 pub(super) struct Lookup<'a, 'v> {
     pub file: &'a PageFile,
@@ -71,10 +74,13 @@ impl Lookup<'_, '_> {
         }
         let groups = self.group_by_child(branch, keys);
         if is_scattered(&groups) {
+            let may_evict = self.keys.len() <= MAX_EVICTING_KEYS;
             for (position, keys) in groups {
-                let child = self
-                    .file
-                    .fetch_scattered(branch.child(position), self.high_water)?;
+                let child = self.file.fetch_scattered(
+                    branch.child(position),
+                    self.high_water,
+                    may_evict,
+                )?;
                 if self.visit_subtree(&child, keys, depth + 1)?.is_break() {
                     return Ok(ControlFlow::Break(()));
                 }

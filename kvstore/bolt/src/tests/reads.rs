@@ -421,3 +421,18 @@ fn a_cached_leaf_is_never_returned_for_a_reused_page_or_another_page_in_its_slot
         }
     }
 }
+
+#[test]
+fn a_large_lookup_evicts_no_leaf() {
+    let disk = CountingDisk::default();
+    let database = Database::with_disk(disk.clone(), 400 * PAGE_SIZE).unwrap();
+    let all_rows: Vec<_> = (0..60_000).map(|key| (key, SMALL_VALUE_BYTES)).collect();
+    put(&database, all_rows.iter().copied());
+    let view = database.view();
+    let cost = |rows: &[_]| disk.measure_reads(|| list(&view, rows).unwrap()).bytes;
+    let hot: Vec<_> = all_rows[..2000].iter().copied().step_by(200).collect();
+    cost(&hot);
+    let large: Vec<_> = all_rows.chunks(100).step_by(3).flatten().copied().collect();
+    assert!(cost(&large) > 400 * PAGE_SIZE);
+    assert_eq!(cost(&hot), 0);
+}
