@@ -45,6 +45,7 @@ pub struct Deferred {
     /// The deferred reads, in operation order.
     pub(super) reads: Vec<Read>,
     pub(super) pin: Arc<ReadPin>,
+    pub(super) spare_bytes: usize,
 }
 
 // The public `Response` enum contains a `Deferred` and must stay unwind safe. These impls are sound because a
@@ -53,6 +54,11 @@ impl UnwindSafe for Deferred {}
 impl RefUnwindSafe for Deferred {}
 
 impl Deferred {
+    /// Lets a `keys_only` response keep this many bytes in memory, if it would otherwise read rows twice for their leases.
+    pub fn set_spare_bytes(&mut self, bytes: usize) {
+        self.spare_bytes = bytes;
+    }
+
     /// Returns the header of the response. The store sets only its revision.
     pub fn header_mut(&mut self) -> &mut Option<ResponseHeader> {
         match &mut self.response {
@@ -180,6 +186,7 @@ impl Reads {
         let oldest = self.deferred.iter().map(|read| read.end.main - 1).min();
         let revision = oldest.unwrap_or(i64::MAX);
         Deferred {
+            spare_bytes: 0,
             response,
             reads: self.deferred,
             pin: ReadPin::new(keyspace, revision),

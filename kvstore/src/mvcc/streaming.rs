@@ -38,7 +38,7 @@ use crate::{cancellation::Cancellation, error::ApplyError, fields::field_len};
 const BYTES_PER_JUMP: u64 = 2048;
 
 /// An encoded response that is read in chunks. Its memory usage is independent of the response size, except that sorted
-/// ranges keep a list of their rows. Like the [`Deferred`] that it was created from, it delays compaction.
+/// ranges keep a list of their rows, and that the caller may let it buffer. Like the [`Deferred`] that it was created from, it delays compaction.
 ///
 /// ```
 /// # use std::sync::Arc;

@@ -28,9 +28,6 @@ use crate::{
 /// Keeping them avoids reading a short range twice.
 const MAX_BUFFERED_BYTES: usize = if cfg!(test) { 256 } else { 256 << 10 };
 
-/// The limit is this many times higher for keys with leases, whose rows would have to be read twice.
-const LEASED_BUFFER_FACTOR: usize = 16;
-
 /// Returns the tag of a length-delimited field.
 const fn field_tag(number: u8) -> u8 {
     number << 3 | 2
@@ -104,6 +101,8 @@ pub(super) struct Planner<'p> {
     operation: usize,
     /// How much of the [`MAX_BUFFERED_BYTES`] budget remains.
     buffer_budget: usize,
+    /// The same for the larger budget of keys with leases.
+    spare_bytes: usize,
     /// The length of the longest record that will be read from the backend.
     pub record_bytes_max: usize,
     /// See [`count_jumps`].
@@ -117,6 +116,7 @@ impl<'p> Planner<'p> {
             reads: deferred.reads.iter().peekable(),
             operation: 0,
             buffer_budget: MAX_BUFFERED_BYTES,
+            spare_bytes: deferred.spare_bytes,
             record_bytes_max: 0,
             jumps: 0,
         }
@@ -201,7 +201,7 @@ impl<'p> Planner<'p> {
                 self.record_bytes_max = self.record_bytes_max.max(length);
             }
             if batch.rows_to_read().next().is_some() {
-                buffer_limit = LEASED_BUFFER_FACTOR * self.buffer_budget;
+                buffer_limit = self.spare_bytes.max(self.buffer_budget);
             }
             buffered = buffered.filter(|_| bytes <= buffer_limit as u64);
             if let Some(buffered) = &mut buffered {
@@ -216,7 +216,8 @@ impl<'p> Planner<'p> {
         let part = match buffered {
             Some(buffered) => {
                 self.buffer_budget = self.buffer_budget.saturating_sub(buffered.len());
-                Part::Encoded(buffered.into())
+                self.spare_bytes = self.spare_bytes.saturating_sub(buffered.len());
+                Part::Encoded(buffered.into_boxed_slice().into())
             }
             None => Part::Scanned(field, Box::new(Cursor::new(read, record_count))),
         };

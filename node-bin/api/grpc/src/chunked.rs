@@ -9,7 +9,7 @@
 //!
 //! If the rows are scattered and the budget has memory to spare, many chunks are read at once and kept in the response.
 
-use std::pin::pin;
+use std::{pin::pin, sync::Arc};
 
 use bytes::{BufMut, Bytes};
 use futures_util::{Stream, StreamExt, stream};
@@ -18,6 +18,7 @@ use node_admission::{
     in_flight::{CHUNK_BYTES, Kind, Permit},
     offload::{DiskThreads, Offload, joined},
 };
+use tokio::sync::Semaphore;
 use tonic::Code;
 
 use super::{
@@ -69,6 +70,7 @@ pub struct ChunkedResponse {
     read_ahead_permit: Option<Permit>,
     disk_threads: DiskThreads,
     bulk_threads: DiskThreads,
+    read_aheads: Arc<Semaphore>,
     /// Whether the request has modified the store.
     pub(super) is_applied: bool,
 }
@@ -88,6 +90,7 @@ impl ChunkedResponse {
             read_ahead_permit: None,
             disk_threads: offload.disk().clone(),
             bulk_threads: offload.bulk().clone(),
+            read_aheads: offload.read_aheads().clone(),
         })
     }
 
@@ -188,14 +191,15 @@ impl ChunkedResponse {
         joined(tokio::spawn(read)).await?
     }
 
-    /// Reads several megabytes and puts them back into the response, unless that memory is needed elsewhere.
+    /// Reads several megabytes and puts them back into the response, unless the memory or the threads are needed elsewhere.
     async fn read_ahead(mut self) -> Result<ChunkedResponse> {
         self.read_ahead_permit = None;
         let account = self.permit.account().clone();
         // The lists of rows take about as much memory again, until the rows have been copied.
         let is_affordable =
             |bytes: &usize| account.can_spare(2 * self.response.max_chunk_bytes(*bytes));
-        let Some(bytes) = READ_AHEAD_BYTES.into_iter().find(is_affordable) else {
+        let bytes = READ_AHEAD_BYTES.into_iter().find(is_affordable);
+        let (Some(bytes), Ok(slot)) = (bytes, self.read_aheads.clone().try_acquire_owned()) else {
             return Ok(self);
         };
         let max_bytes = self.response.max_chunk_bytes(bytes);
@@ -207,7 +211,7 @@ impl ChunkedResponse {
             let rows = self.response.locate(bytes, &mut buffer)?;
             // The threads own the permits, because they continue if the request is canceled.
             Ok(move || -> Result<_> {
-                let _read_permit = read_permit;
+                let _permits = (read_permit, slot);
                 rows.map(|rows| rows.copy_to(&mut buffer)).transpose()?;
                 permit.resize(buffer.capacity());
                 self.read_ahead_permit = Some(permit);

@@ -161,10 +161,13 @@ impl<B: ServerBackend> Rpc<'_, B> {
     }
 }
 
+/// The memory for a list of leased keys without values, if the budget can spare it. A longer list reads its rows twice.
+const LEASED_KEYS_BYTES: usize = 4 << 20;
+
 /// Measures a response, and reads it immediately if it is small. This never waits for a permit.
 fn prepare(
     reader: &Reader,
-    deferred: Deferred,
+    mut deferred: Deferred,
     account: &Account,
     sort_bytes_max: usize,
 ) -> Result<PreparedResponse, ApplyError> {
@@ -177,6 +180,8 @@ fn prepare(
     if sort_permit.is_none() && sort_bytes > 0 {
         return Ok(PreparedResponse::NeedsPermit(deferred, sort_bytes));
     }
+    let has_spare = account.can_spare(LEASED_KEYS_BYTES);
+    deferred.set_spare_bytes(if has_spare { LEASED_KEYS_BYTES } else { 0 });
     let mut response = reader.stream_response(&deferred)?;
     if let Err(error) = check_length(&response) {
         return Ok(PreparedResponse::Rejected(error));

@@ -50,6 +50,7 @@ pub struct Offload {
     runtimes: Vec<Runtime>,
     /// Permits for long reads. They also limit the memory of concurrent reads.
     long_reads: Arc<Semaphore>,
+    read_aheads: Arc<Semaphore>,
     disk: DiskThreads,
     bulk: DiskThreads,
     converters: Converters,
@@ -107,6 +108,7 @@ impl Offload {
                 permits: Arc::new(Semaphore::new(DISK_THREADS_PER_CORE * cores)),
             },
             runtimes,
+            read_aheads: Arc::new(Semaphore::new(cores.div_ceil(2))),
             long_reads: Arc::new(Semaphore::new(cores.div_ceil(2))),
         }
     }
@@ -142,6 +144,12 @@ impl Offload {
     /// take the key index's lock.
     pub fn bulk(&self) -> &DiskThreads {
         &self.bulk
+    }
+
+    /// The permits for reading many chunks of a response at once. They leave half of the [`bulk`](Self::bulk) threads to
+    /// shorter reads.
+    pub fn read_aheads(&self) -> &Arc<Semaphore> {
+        &self.read_aheads
     }
 
     /// The threads that convert large messages to and from JSON.
