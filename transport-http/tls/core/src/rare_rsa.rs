@@ -61,7 +61,7 @@ impl SignatureVerificationAlgorithm for Rsa {
         let key = RsaPublicKeyRef::from_der(public_key).map_err(|_| InvalidSignature)?;
         let [modulus, exponent] = [key.modulus, key.public_exponent]
             .map(|number| BoxedUint::from_be_slice_vartime(number.as_bytes()));
-        if COMMON_BITS.contains(&modulus.bits_vartime()) {
+        if COMMON_BITS.contains(&modulus.bit_width_vartime()) {
             return self
                 .verifier
                 .verify_signature(public_key, message, signature);
