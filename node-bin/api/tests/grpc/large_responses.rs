@@ -110,9 +110,10 @@ async fn under_memory_pressure_stalled_clients_hold_small_chunks_and_finish_late
 async fn scattered_rows_are_read_ahead_only_with_memory_to_spare() {
     const KEYS: usize = 12_000;
     for has_memory in [true, false] {
-        let server = match has_memory {
-            true => Server::start().await,
-            false => Server::with_small_budget(NEVER, NEVER).await,
+        let server = if has_memory {
+            Server::start().await
+        } else {
+            Server::with_small_budget(NEVER, NEVER).await
         };
         for key in (0..KEYS).map(|index| index * 7919 % KEYS) {
             let put = internal!(put = request::put(format!("k{key:05}"), "v".repeat(300)));
