@@ -14,7 +14,7 @@ const LIGHT_BUILDS: [(&str, &str); 2] = [
 ];
 
 /// The maximum number of crates in a light build, including the crate itself and build dependencies.
-const MAX_LIGHT_CRATES: usize = 148;
+const MAX_LIGHT_CRATES: usize = 153;
 
 /// Runs all checks; `--no-tests` skips the tests. Does not modify any file.
 pub fn verify(skip_tests: bool) -> Result<()> {

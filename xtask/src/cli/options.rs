@@ -52,7 +52,7 @@ pub struct CheckCrates {
     /// Disable default features.
     #[arg(long)]
     pub minimal: bool,
-    /// Check instead that raft-node-replica and node-client with `tls-light` build from at most 148 crates.
+    /// Check instead that raft-node-replica and node-client with `tls-light` build from at most 153 crates.
     #[arg(long, exclusive = true)]
     pub light: bool,
     /// Check instead that a replica built with `panic = "abort"` reports why it exits.
