@@ -27,6 +27,7 @@ mod chain;
 mod connection;
 mod constraints;
 mod crl;
+mod ecdsa_key;
 mod elements;
 mod end_entity;
 mod error;

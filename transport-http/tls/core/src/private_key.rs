@@ -12,6 +12,7 @@ use rustls::{
 };
 
 use super::{
+    ecdsa_key::EcdsaKey,
     elements::{
         CONTEXT_CONSTRUCTED, DerReader, INTEGER, OCTET_STRING, SEQUENCE, algorithm_oid,
         encode_element,
@@ -96,7 +97,13 @@ impl<'a> PrivateKey<'a> {
         spki: &[u8],
         fallback: fn(&PrivateKey<'_>) -> Option<Arc<dyn SigningKey>>,
     ) -> Result<Arc<dyn SigningKey>, KeyError> {
-        let key = self.to_der().and_then(|der| any_supported_type(&der).ok());
+        let key = self.to_der().and_then(|der| {
+            let key = any_supported_type(&der).ok()?;
+            Some(match self {
+                PrivateKey::Ecdsa(curve, _) => Arc::new(EcdsaKey::new(key, *curve, &der)),
+                _ => key,
+            })
+        });
         let key = key.or_else(|| fallback(self));
         let key = key.ok_or(KeyError::Unsupported)?;
         if key.public_key().is_some_and(|actual| *actual == *spki) {
