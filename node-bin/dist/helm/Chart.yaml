@@ -2,8 +2,8 @@ apiVersion: v2
 name: node-bin
 description: An etcd v3 cluster that manages its own membership, without scripts, hooks or an operator
 type: application
-version: 0.1.4
-appVersion: 0.1.4
+version: 0.2.0
+appVersion: 0.2.0
 kubeVersion: ">=1.25.0-0"
 keywords: [etcd, key-value, raft]
 annotations:
