@@ -1,4 +1,4 @@
-//! Tests of data directories written by release `ce58276`. Each belongs to a sole member 1, which applied commands
+//! Tests of data directories written by earlier releases. Each belongs to a sole member 1, which applied commands
 //! whose amounts and tokens count up from 0.
 
 use std::{
@@ -42,12 +42,17 @@ impl Replicated for Payments {
 }
 
 #[tokio::test]
-async fn a_data_dir_from_the_last_release_opens_intact_and_accepts_a_new_member() {
-    for (name, count) in [("log", 5), ("snapshot", 30)] {
+async fn a_data_dir_from_an_earlier_release_opens_intact_and_accepts_a_new_member() {
+    for (name, count) in [
+        ("ce58276/log", 5),
+        ("ce58276/snapshot", 30),
+        ("415b9fce/log", 5),
+        ("415b9fce/snapshot", 30),
+    ] {
         let root = tempfile::tempdir().unwrap();
         let members = urls("http", 2);
         let fixture = Path::new(env!("CARGO_MANIFEST_DIR"))
-            .join("tests/fixtures/ce58276")
+            .join("tests/fixtures")
             .join(name);
         for subdir in ["wal", "snap"] {
             let target_dir = root.path().join("1").join(subdir);
