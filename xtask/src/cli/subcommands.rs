@@ -168,7 +168,7 @@ pub enum InteropPart {
     Tls,
     /// Mixed clusters without TLS, and WAL files exchanged with etcd.
     Members,
-    /// Snapshots between this build, etcd and the last node-bin release, which is built from git history.
+    /// Snapshots and a rolling upgrade with the last node-bin release, which is built from git history.
     Earlier,
     /// Two-member clusters, mixed or not, whose leader removes itself.
     Pairs,

@@ -149,7 +149,7 @@ const SCENARIOS: &[Scenario] = &[
         Part::Swap,
         "members replaced one by one",
         &["3.5.35", REFERENCE_RELEASE],
-        swap::replace_members,
+        |server, etcd| swap::replace_members(&etcd.etcd, server, etcd),
     ),
     scenario(
         Part::Swap,

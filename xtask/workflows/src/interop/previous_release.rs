@@ -11,6 +11,7 @@ use super::{
         PUTS_TO_FORCE_SNAPSHOT, check_catch_up_by_snapshot, check_snapshots_both_ways,
         check_writes_under_each_leader,
     },
+    swap::replace_members,
 };
 use crate::{
     cluster::Cluster,
@@ -19,7 +20,8 @@ use crate::{
     workspace::{self, RELEASE_COMMIT},
 };
 
-/// Each member leads in turn, and the two node-bin builds send each other a snapshot.
+/// Each member leads in turn, and the two node-bin builds send each other a snapshot. Then a cluster of the previous
+/// release is upgraded and rolled back under load.
 pub fn previous_release(server: &Path, etcd: &GoEtcd) -> Result<()> {
     let Some(release_binary) = workspace::or_skip(build_release())? else {
         return Ok(());
@@ -34,7 +36,8 @@ pub fn previous_release(server: &Path, etcd: &GoEtcd) -> Result<()> {
         }
         println!("this server and {RELEASE_COMMIT} received each other's snapshots");
         check_snapshots_both_ways(cluster)
-    })
+    })?;
+    replace_members(&release_binary, server, etcd)
 }
 
 /// Builds the previous release's server from this repository's history, without optimisation. The binary is cached.

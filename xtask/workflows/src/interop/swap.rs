@@ -20,10 +20,15 @@ const CLIENT_DELAY: Duration = Duration::from_millis(20);
 pub(super) const REPLACEMENT_INTERVAL: Duration = Duration::from_secs(3);
 pub(super) const MEMBERS: usize = 3;
 
-pub(super) fn replace_members(server: &Path, etcd: &GoEtcd) -> Result<()> {
-    let mut cluster = Cluster::new(&[etcd.etcd.as_path(); MEMBERS], &snapshot_flags(etcd))?;
+/// Starts with members that run `original`, which is etcd's server or an earlier release of node-bin.
+pub(super) fn replace_members(original: &Path, server: &Path, etcd: &GoEtcd) -> Result<()> {
+    let mut cluster = Cluster::new(&[original; MEMBERS], &snapshot_flags(etcd))?;
     share_token_key(&mut cluster)?;
-    cluster.run(|cluster| run_under_load(cluster, |cluster| replace_all(cluster, server, etcd)))
+    cluster.run(|cluster| {
+        run_under_load(cluster, |cluster| {
+            replace_all(cluster, original, server, etcd)
+        })
+    })
 }
 
 /// Enables auth and changes the cluster while clients write, watch, lock and renew leases as root. At the end, the data
@@ -53,10 +58,10 @@ pub(super) fn run_under_load(
     outcome.verify(&endpoints, &[]).map(drop)
 }
 
-/// Replaces all members with node-bin, then with etcd again. Every other member is killed instead of stopped
+/// Replaces all members with node-bin, then with the original server again. Every other member is killed instead of stopped
 /// gracefully.
-fn replace_all(cluster: &mut Cluster, server: &Path, etcd: &GoEtcd) -> Result<()> {
-    for (binary, server_name) in [(server, "ours"), (&etcd.etcd, "Go's")] {
+fn replace_all(cluster: &mut Cluster, original: &Path, server: &Path, etcd: &GoEtcd) -> Result<()> {
+    for binary in [server, original] {
         for index in 0..MEMBERS {
             sleep(REPLACEMENT_INTERVAL);
             let member = &mut cluster.members[index];
@@ -70,7 +75,7 @@ fn replace_all(cluster: &mut Cluster, server: &Path, etcd: &GoEtcd) -> Result<()
             cluster.start(index)?;
             cluster.wait_healthy()?;
         }
-        println!("all members are {server_name}");
+        println!("all members run {}", binary.display());
     }
     Ok(())
 }
