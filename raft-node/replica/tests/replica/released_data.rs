@@ -14,7 +14,7 @@ use crate::{
     support::{apply_once, builder, joining_member, retry_transient, until},
 };
 
-/// The commands in the log also have a `note` field.
+/// In the log of `ce58276`, the commands also have a `note` field.
 #[derive(Clone, serde::Serialize, serde::Deserialize)]
 struct Pay {
     amount: u64,
