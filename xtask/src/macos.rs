@@ -19,8 +19,15 @@ pub fn macos() -> Result<()> {
     // This build script must run, because it writes the bindings. With this variable it compiles no C.
     check.env("LIBSQLITE3_SYS_USE_PKG_CONFIG", "1");
     for library in c_libraries()? {
-        // Any setting for a `links` name replaces the package's build script. aws-lc-rs needs this particular one.
-        check.arg(format!("--config=target.{TARGET}.{library}.include=''"));
+        // Any setting for a `links` name replaces the package's build script.
+        let table = format!("--config=target.{TARGET}.{library}");
+        check.arg(format!("{table}.include=''"));
+        if library.starts_with("aws_lc") {
+            // Its build script selects the bindings, and aws-lc-rs requires the setting above.
+            check.arg(format!(
+                "{table}.rustc-cfg=['universal', 'aws_lc_has_native_private_seed']"
+            ));
+        }
     }
     workspace::run(&mut check)
 }
