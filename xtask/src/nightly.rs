@@ -13,7 +13,7 @@ use xtask::{
 };
 
 /// Runs the jobs that have not passed yet, or those that match the filter. Continues after a failure.
-pub fn nightly(cli::Nightly { text, long }: cli::Nightly) -> Result<()> {
+pub fn nightly(cli::Nightly { text, long, server }: cli::Nightly) -> Result<()> {
     ensure!(
         !workspace::uses_test_builds(),
         "its results are about an optimised server, so unset SERVER_PROFILE"
@@ -26,7 +26,11 @@ pub fn nightly(cli::Nightly { text, long }: cli::Nightly) -> Result<()> {
     } else {
         (jobs::GATE, "nightly/gate")
     };
-    let series = Series::open(dir)?;
+    let server = server.map(|path| workspace::resolve_server_binary(Some(path)));
+    let server = server.transpose()?;
+    // A job that has passed with one kind of server is still pending for the other.
+    let suffix = if server.is_some() { "-prebuilt" } else { "" };
+    let series = Series::open(&format!("{dir}{suffix}"))?;
     let names = stages.concat().concat();
     let is_valid_pass = |record: RunRecord| {
         let is_current = record.commit.is_some() && record.commit == series.commit;
@@ -36,14 +40,15 @@ pub fn nightly(cli::Nightly { text, long }: cli::Nightly) -> Result<()> {
     pending.retain(|name| text.is_some() || !series.result(name).is_some_and(is_valid_pass));
 
     workspace::build("workflows")?;
-    if pending.len() > 1 {
+    if pending.len() > 1 && server.is_none() {
         // Otherwise one job would build the server while the others wait for it with no output.
         workspace::build_server()?;
     }
     let seed = commit_seed()?;
     let run = |name: &&str| {
         let line = command_line(name, series.result(name), seed);
-        series.run_as(name, &line, jobs::CPU_BOUND.contains(name))
+        let has_low_priority = jobs::CPU_BOUND.contains(name);
+        series.run_as(name, &line, has_low_priority, server.as_deref())
     };
     for queues in stages {
         let run_queue = |queue: &[&str]| {

@@ -77,12 +77,19 @@ impl Series {
     }
 
     /// Runs this binary with the given command line and saves the result under `name`. A failed workflow is not an
-    /// error. The `workflows` binary must already be built.
-    pub fn run_as(&self, name: &str, command_line: &str, has_low_priority: bool) -> Result<()> {
+    /// error. The `workflows` binary must already be built. Without a `server`, the workflow builds one.
+    pub fn run_as(
+        &self,
+        name: &str,
+        command_line: &str,
+        has_low_priority: bool,
+        server: Option<&Path>,
+    ) -> Result<()> {
         let mut command = workspace::command("nice -n");
         command.arg(if has_low_priority { "15" } else { "0" });
         // Otherwise the child would wait for cargo's lock while a concurrent job builds.
         command.env("XTASK_BUILT", "1");
+        command.envs(server.map(|path| (workspace::SERVER_VARIABLE, path)));
         self.run_and_record(
             name,
             command_line,

@@ -30,6 +30,9 @@ pub const DOC_ARGS: &str =
 pub const WORKSPACE_FEATURES: &str =
     "--all-features --package workflows --package simulator --package codegen";
 
+/// The environment variable through which `nightly --server` passes its binary to each workflow.
+pub const SERVER_VARIABLE: &str = "XTASK_SERVER";
+
 /// The reason for the first check that this process skipped.
 static FIRST_SKIP: OnceLock<String> = OnceLock::new();
 
@@ -300,9 +303,10 @@ pub fn build_server_with(profile: &str) -> Result<PathBuf> {
     executable(&mut cargo(&build), "node-bin")
 }
 
-/// Builds the server for a workflow that tests it.
+/// Builds the server for a workflow that tests it, unless [`SERVER_VARIABLE`] names one.
 pub fn build_server() -> Result<PathBuf> {
-    build_server_with("release")
+    env::var_os(SERVER_VARIABLE)
+        .map_or_else(|| build_server_with("release"), |path| Ok(path.into()))
 }
 
 /// Returns the binary passed with `--server`, or else calls [`build_server`].

@@ -68,6 +68,9 @@ pub struct Nightly {
     /// Run the checks at their full length.
     #[arg(long)]
     pub long: bool,
+    /// Test this prebuilt server. `suites robustness` still builds one, because it needs failpoints.
+    #[arg(long, value_name = "PROGRAM")]
+    pub server: Option<PathBuf>,
 }
 
 /// The options of `simulate`.
