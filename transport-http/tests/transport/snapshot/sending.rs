@@ -1,7 +1,9 @@
 //! Tests for sending snapshots: content, timeouts and concurrency limits.
 
+use tokio::net::TcpListener;
+
 use super::*;
-use crate::common::raw::fake_peer;
+use crate::common::raw::{Head, fake_peer};
 
 /// An existing file is kept when its snapshot is received again, which etcd does not test.
 #[tokio::test]
@@ -179,19 +181,24 @@ async fn a_snapshot_with_a_newer_term_aborts_the_old_transfer() {
     a.stop().await;
 }
 
+/// Accepts connections until one posts a snapshot. The others are closed.
+async fn accept_snapshot(listener: &TcpListener) -> (RawConnection, Head) {
+    loop {
+        let mut raw = RawConnection::accept(listener).await;
+        match raw.read_head().await {
+            Some(head) if head.start_line == "POST /raft/snapshot HTTP/1.1" => return (raw, head),
+            _ => {}
+        }
+    }
+}
+
 #[tokio::test]
 async fn the_snapshot_request_matches_etcd() {
     let (listener, urls) = fake_peer().await;
     let mut a = Member::start(1).await;
     a.transport.add_peer(MemberId(2), &urls).unwrap();
     let done = a.send_snapshot(snapshot(1, 2, 7), Database::with_len(600_000));
-    let (mut raw, head) = loop {
-        let mut raw = RawConnection::accept(&listener).await;
-        match raw.read_head().await {
-            Some(head) if head.start_line == "POST /raft/snapshot HTTP/1.1" => break (raw, head),
-            _ => {}
-        }
-    };
+    let (mut raw, head) = accept_snapshot(&listener).await;
     let etcd_capture = String::from_utf8_lossy(
         &fs::read("tests/fixtures/snapshot-post-head-3.6.16.http").unwrap(),
     )
@@ -324,4 +331,60 @@ async fn snapshots_are_sent_at_the_configured_rate() {
     assert!(started.elapsed() >= Duration::from_millis(240));
     a.stop().await;
     b.stop().await;
+}
+
+/// Announces its first read, which then blocks until `release` is dropped.
+struct SlowSource {
+    reading: Option<oneshot::Sender<()>>,
+    release: std::sync::mpsc::Receiver<()>,
+}
+
+impl SnapshotSource for SlowSource {
+    fn len(&self) -> u64 {
+        1
+    }
+
+    fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+        if let Some(reading) = self.reading.take() {
+            reading.send(()).unwrap();
+        }
+        let _ = self.release.recv();
+        Ok(0)
+    }
+}
+
+/// Raft sends another snapshot as soon as it learns of a failure, so the slot must be free by then.
+#[tokio::test]
+async fn a_rejection_during_a_read_is_reported_only_once_the_slot_is_free() {
+    let (listener, urls) = fake_peer().await;
+    let a = Member::start_with(1, common::long_timeouts).await;
+    a.transport.add_peer(MemberId(2), &urls).unwrap();
+    let (reading, reading_rx) = oneshot::channel();
+    let (release, release_rx) = std::sync::mpsc::channel();
+    let (done, mut done_rx) = oneshot::channel();
+    a.transport.send_snapshot(OutgoingSnapshot {
+        message: snapshot(1, 2, 7),
+        source: Box::new(SlowSource {
+            reading: Some(reading),
+            release: release_rx,
+        }),
+        done: Some(done),
+    });
+    let (mut upload, _) = accept_snapshot(&listener).await;
+    with_timeout("the read", reading_rx).await.unwrap();
+    let rejection = encode_response("500 Internal Server Error", "", "no");
+    upload.write(rejection).await;
+    let early_report = tokio::time::timeout(Duration::from_millis(300), &mut done_rx).await;
+    assert!(early_report.is_err(), "the read still holds the slot");
+    drop(release);
+    assert!(!was_accepted(done_rx).await);
+
+    let done = a.send_snapshot(snapshot(1, 2, 8), Database::with_len(10));
+    let (mut upload, _) = accept_snapshot(&listener).await;
+    upload.read_chunked_body().await.unwrap();
+    upload
+        .write(encode_response("204 No Content", "", ""))
+        .await;
+    assert!(was_accepted(done).await);
+    a.stop().await;
 }
