@@ -3,11 +3,10 @@
 
 use std::path::Path;
 
-use base64::{Engine, engine::general_purpose::STANDARD};
 use node_config::{Audience, Config, TlsConfig, Url};
 use transport_http::{
     SharedRecorder,
-    tls::{Tls, TlsError, TlsSettings, internal::first_pem_block},
+    tls::{Tls, TlsError, TlsSettings},
 };
 
 /// Loads the certificates for the peer or client ports. Returns `None` if no flag enables TLS.
@@ -73,21 +72,4 @@ fn generate_certificate<'a>(
     hosts.dedup();
     let settings = tls_config.settings.clone();
     settings.with_self_signed(dir, &hosts, tls_config.self_signed_years)
-}
-
-/// Decodes the first block of a PEM file.
-pub fn first_pem(file: &[u8]) -> Option<Vec<u8>> {
-    first_pem_block(file).or_else(|| reflowed_pem(file))
-}
-
-/// Decodes a PEM block that is indented or has lost its line breaks. etcd rejects such a block, but earlier node-bin
-/// releases accepted it.
-fn reflowed_pem(file: &[u8]) -> Option<Vec<u8>> {
-    const DASHES: &str = "-----";
-    let text = std::str::from_utf8(file).ok()?;
-    let (_, block) = text.split_once("-----BEGIN ")?;
-    let (_, block) = block.split_once(DASHES)?;
-    let (block, _) = block.split_once(DASHES)?;
-    let encoded: String = block.split_ascii_whitespace().collect();
-    STANDARD.decode(encoded).ok()
 }

@@ -10,8 +10,7 @@ use aws_lc_rs::{
     rand::SystemRandom,
     signature::{self, EcdsaKeyPair, Ed25519KeyPair, KeyPair, ParsedPublicKey, RsaKeyPair},
 };
-use node_host::tls::first_pem;
-use transport_http::tls::internal::{Curve, PrivateKey, certificate_public_key};
+use transport_http::tls::internal::{Curve, PrivateKey, certificate_public_key, first_pem_block};
 use x509_cert::{
     der::{Decode, asn1::ObjectIdentifier},
     spki::{AlgorithmIdentifierRef, SubjectPublicKeyInfoRef},
@@ -23,6 +22,11 @@ pub(crate) enum KeyError {
     /// A required file is missing or empty.
     #[error("this signing method needs {0}")]
     Missing(&'static str),
+    /// A file has no PEM block that etcd could read.
+    #[error(
+        "{0} has no valid PEM block; convert the key to PEM, and do not indent or join its lines"
+    )]
+    NotPem(&'static str),
     /// A file contains no key that is usable with the signing method.
     #[error("{0} contains no key for this signing method")]
     Unusable(&'static str),
@@ -129,7 +133,8 @@ impl Keys {
         }
         let public = public
             .map(|file| {
-                parse_public_key(method.kind, file).ok_or(KeyError::Unusable(PUB_KEY_OPTION))
+                let der = first_pem_block(file).ok_or(KeyError::NotPem(PUB_KEY_OPTION))?;
+                parse_public_key(method.kind, der).ok_or(KeyError::Unusable(PUB_KEY_OPTION))
             })
             .transpose()?;
         let signer = private
@@ -220,7 +225,7 @@ impl Signer {
 
 /// Parses a private key in any of the encodings accepted for TLS keys.
 fn parse_signer(kind: Algorithm, file: &[u8]) -> Result<Signer, KeyError> {
-    let der = first_pem(file).unwrap_or_default();
+    let der = first_pem_block(file).ok_or(KeyError::NotPem(PRIV_KEY_OPTION))?;
     let signer = match (kind, PrivateKey::parse(&der)) {
         (Algorithm::Rsa(encoding, _), Some(PrivateKey::Rsa(pkcs1))) => {
             let pair = RsaKeyPair::from_der(pkcs1).map_err(|_| KeyError::UnsupportedRsa)?;
@@ -244,8 +249,7 @@ fn parse_signer(kind: Algorithm, file: &[u8]) -> Result<Signer, KeyError> {
 }
 
 /// Parses a public key into the form that AWS-LC takes.
-fn parse_public_key(kind: Algorithm, file: &[u8]) -> Option<Vec<u8>> {
-    let der = first_pem(file)?;
+fn parse_public_key(kind: Algorithm, der: Vec<u8>) -> Option<Vec<u8>> {
     let der = certificate_public_key(&der).unwrap_or(der);
     if let Ok(info) = SubjectPublicKeyInfoRef::from_der(&der) {
         return matching_key(kind, &info.algorithm, info.subject_public_key.as_bytes()?);

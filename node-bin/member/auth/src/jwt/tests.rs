@@ -164,8 +164,9 @@ fn a_public_key_may_be_given_as_a_certificate() {
 #[test]
 fn an_ec_key_needs_no_public_key_and_its_file_may_contain_other_text() {
     use base64::engine::general_purpose::STANDARD;
+    use transport_http::tls::internal::first_pem_block;
 
-    let sec1 = node_host::tls::first_pem(&fs::read(fixture_path("ec256.pem")).unwrap()).unwrap();
+    let sec1 = first_pem_block(&fs::read(fixture_path("ec256.pem")).unwrap()).unwrap();
     // The version, the scalar and the curve.
     let key_without_public_part = STANDARD.encode([&[0x30, 49], &sec1[2..51]].concat());
     let block = format!(
@@ -230,6 +231,30 @@ fn invalid_key_options_have_clear_errors() {
         assert_eq!(error_for(options), reason);
     }
     assert!(error_for(&[("priv-key", "none.pem")]).starts_with("priv-key "));
+}
+
+#[test]
+fn an_indented_key_is_rejected_as_in_etcd() {
+    let method = SigningMethod::find("ES256").unwrap();
+    let indent = |name| {
+        fs::read_to_string(fixture_path(name))
+            .unwrap()
+            .replace('\n', "\n  ")
+    };
+    let (private, public) = (indent("ec256.pem"), indent("ec256.pub.pem"));
+    for (keys, option) in [
+        (
+            Keys::new(method, Some(private.as_bytes()), None),
+            "priv-key",
+        ),
+        (Keys::new(method, None, Some(public.as_bytes())), "pub-key"),
+    ] {
+        let error = keys.err().unwrap().to_string();
+        assert!(
+            error.starts_with(&format!("{option} has no valid PEM block")),
+            "{error}"
+        );
+    }
 }
 
 #[test]
