@@ -140,8 +140,7 @@ impl<S: Application> Builder<S> {
     /// a copy of that storage first, and do not delete it along with the old directory.
     ///
     /// Keep this member's URL unchanged. A member of the old cluster shuts down permanently as soon as it reaches this
-    /// member at that URL. Members running an older release that predates this method do not shut down, so make sure
-    /// that they stay stopped.
+    /// member at that URL.
     pub fn recover_from(mut self, old_dir: impl Into<PathBuf>) -> Self {
         self.settings.initial_state = InitialStateSource::Survivor(old_dir.into());
         self
