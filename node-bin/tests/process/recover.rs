@@ -223,6 +223,33 @@ fn a_copy_that_was_restored_after_a_recovery_is_not_taken_for_an_older_one() {
 }
 
 #[test]
+fn the_printed_bump_keeps_an_older_snapshot_from_lowering_the_revision() {
+    let dir = tempfile::tempdir().unwrap();
+    let [old, new, snapshot] = ["old", "new", "snapshot"].map(|name| dir.path().join(name));
+    let ports = Ports::free();
+    let member = MemberProcess::start(command("m", &old, ports), ports);
+    member.etcdctl(&format!("snapshot save {}", snapshot.display()));
+    member.terminate();
+    let report = recover(&old, &[]).unwrap();
+    let revision_of_put = |data_dir| {
+        let member = MemberProcess::start(command("m", data_dir, ports), ports);
+        member.put("key", "").unwrap();
+        member.call(request::all_keys()).unwrap().kvs[0].mod_revision
+    };
+    let recovered = revision_of_put(&old);
+    let mut words = report.split([' ', '.']);
+    let bump = words
+        .find(|word| word.starts_with("--bump-revision="))
+        .unwrap();
+    let peer = url(ports.peer);
+    let mut restore = node_bin_command(&format!(
+        "etcdutl snapshot restore --name=m --initial-cluster=m={peer} --initial-advertise-peer-urls={peer} {bump} --mark-compacted"
+    ));
+    output(restore.arg(snapshot).arg("--data-dir").arg(&new));
+    assert!(revision_of_put(&new) > recovered);
+}
+
+#[test]
 fn a_truncated_wal_needs_salvage_unless_a_majority_is_intact() {
     let cluster = cluster_with_lagging_member();
     let [lagging, cut, intact] = [0, 1, 2].map(|index| cluster.default_data_dir(index));

@@ -14,7 +14,10 @@ use super::{
     source::Kind,
     stage::Outcome,
 };
-use crate::repair::report::{self, section};
+use crate::{
+    repair::report::{self, section},
+    restore::SUGGESTED_REVISION_BUMP,
+};
 
 /// Lists the copies in a table, followed by their damage.
 pub(super) fn copies(ranking: &Ranking<'_>) -> String {
@@ -73,6 +76,10 @@ pub(super) fn outcome(outcome: &Outcome<'_>) -> String {
         format!(
             "The revision is {}. Earlier ones are compacted, so that watchers list their keys again.",
             outcome.revision
+        ),
+        format!(
+            "Save a new snapshot soon. Restoring an older one lowers the revision, unless you pass --bump-revision={}.",
+            SUGGESTED_REVISION_BUMP.saturating_add_signed(outcome.revision)
         ),
     ];
     let (complete, voters) = (choice.complete_voters, count_voters(&choice.membership));
