@@ -29,6 +29,8 @@ declare -A pids
 start() {
   local name=$1
   shift
+  # The background job opens the log later, so `logged` could otherwise match a line from the program's previous run.
+  : >"$SCRATCH/$name.log"
   if [[ $1 == manual ]]; then launch=exec "$@"; else exec "$@"; fi >"$SCRATCH/$name.log" 2>&1 &
   pids[$name]=$!
 }
