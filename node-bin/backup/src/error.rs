@@ -182,7 +182,10 @@ impl BackupError {
 fn hint(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::PermissionDenied => {
-            "; check the credentials, their permissions and the region"
+            "; check the credentials, their permissions and the region, or this user's access to a directory"
+        }
+        io::ErrorKind::ReadOnlyFilesystem => {
+            "; check that the volume is mounted for writing, and that a systemd unit lists it in ReadWritePaths="
         }
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {
             "; check that the bucket or directory exists and its volume is mounted"

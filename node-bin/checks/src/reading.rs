@@ -118,6 +118,8 @@ pub struct Reading {
     /// The Unix time up to which the continuous backup covers writes. It is set only with `--backup-url`, and is 0
     /// until the first base snapshot is stored.
     pub backup_covered: Option<f64>,
+    /// Failed attempts to write to the continuous backup's bucket or directory.
+    pub backup_upload_failures: f64,
     pub pending_events: Option<f64>,
     pub watch_requests: Option<f64>,
     /// Requests that admission control has rejected. This and the next two fields are zero for etcd members.

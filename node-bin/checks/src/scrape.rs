@@ -136,6 +136,9 @@ impl Reading {
             "node_bin_heal_denied" => self.is_heal_denied = value > 0.0,
             "node_bin_heals_total" => self.heals += value,
             "node_bin_backup_covered_timestamp_seconds" => self.backup_covered = Some(value),
+            "node_bin_backup_failures_total" if matches!(label("reason")?, "bucket" | "denied") => {
+                self.backup_upload_failures += value
+            }
             "node_bin_auto_defrag" => self.auto_defrag = Some(value > 0.0),
             "etcd_debugging_mvcc_pending_events_total" => self.pending_events = Some(value),
             "grpc_server_msg_received_total" if label("grpc_method")? == "Watch" => {

@@ -71,7 +71,7 @@ pub(crate) const SECTIONS: &[(&str, &[Flag])] = &[
         flag("backup-url", Text, "", Used,
             "Back up the cluster continuously to s3://bucket/path, or to an existing directory given as file:///path. S3 requires\nAWS_ENDPOINT_URL, and credentials or a role in the standard environment variables, such as AWS_ACCESS_KEY_ID or\nAWS_ROLE_ARN."),
         flag("backup-recipient", List, "", Used,
-            "Encrypt the backup to this age public key, or pass 'none' to store it unencrypted. Required with --backup-url. May\nbe repeated."),
+            "Encrypt the backup to this age public key, or pass 'none' to store it unencrypted. Required with --backup-url. May\nbe repeated, or be a comma-separated list."),
         flag("backend-bbolt-freelist-type", Text, "map", Ignored("the database has no free list"),
             "Type of freelist that the bbolt backend uses."),
         flag("backend-batch-interval", Duration, "", Used,

@@ -146,6 +146,12 @@ fn continuous_backup(cluster: &Cluster, collector: &mut Collector) -> bool {
                 .add_evidence("node_bin_backup_covered_timestamp_seconds", age, limits::BACKUP_LAG)
                 .add_step("Check its log for the cause, such as a full bucket or wrong credentials. Until that is fixed, \
                  take backups with `etcdctl snapshot save FILE`.");
+        } else if *covered_until == 0.0 && now.backup_upload_failures > 0.0 {
+            collector
+                .add_member_finding(Warning, member, "cannot write its continuous backup")
+                .explain("Its uploads have failed, and it has not stored a base snapshot since it started.")
+                .add_evidence("node_bin_backup_failures_total", now.backup_upload_failures, 0.0)
+                .add_step("Check its log for the cause, such as wrong credentials or a directory that it may not write to.");
         } else if *covered_until == 0.0 {
             collector.mark_incomplete(format!(
                 "{} has not stored its first base snapshot yet",

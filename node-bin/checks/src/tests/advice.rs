@@ -71,6 +71,17 @@ fn set_backup_age(cluster: &mut Cluster, age: f64) {
     set_constant_metrics(cluster, "b", &text);
 }
 
+/// Makes the second member one that has just started, and whose backup has failed.
+fn fail_backup(cluster: &mut Cluster, covered_until: f64, reason: &str) {
+    let started = Some(cluster.at - 600.0);
+    update_member(cluster, 1, |reading| reading.started = started);
+    let text = format!(
+        "node_bin_backup_covered_timestamp_seconds {covered_until}\n\
+         node_bin_backup_failures_total{{reason=\"{reason}\"}} 3"
+    );
+    set_constant_metrics(cluster, "b", &text);
+}
+
 fn lose_majority(cluster: &mut Cluster) {
     make_unreachable(cluster, 0);
     make_unreachable(cluster, 1);
@@ -153,6 +164,9 @@ pub(super) const CASES: &[(Fault, Expected, &str)] = &[
     (|c| { update_all(c, |r| (r.backups, r.started) = (Some(0.0), Some(START - 1e5))); set_backup_age(c, 5.0) }, &[], "!backup"),
     (|c| set_backup_age(c, 1000.0), &[("backup", Warning, "nb")], "no writes from the last 17 min"),
     (|c| set_backup_age(c, START + 7210.0), &[("backup", Warning, "nb")], "not stored a base snapshot in 2 h"),
+    (|c| fail_backup(c, 0.0, "denied"), &[("backup", Warning, "nb")], "cannot write its continuous backup"),
+    (|c| fail_backup(c, 0.0, "quorum"), &[], "!cannot write"),
+    (|c| { let covered_until = c.at - 5.0; fail_backup(c, covered_until, "bucket") }, &[], "!cannot write"),
     // Members that only the observer cannot reach.
     (|c| { make_unreachable(c, 2); receive_from_both_followers(c) }, &[], "nc cannot be reached from here"),
     (|c| { make_unreachable(c, 0); make_unreachable(c, 2); set_received_bytes(c, "b", "a", 50) }, &[], "nc cannot be reached from here"),
