@@ -86,17 +86,22 @@ fn the_runbook_works_as_printed() {
     assert!(survivor.revision() > 1_000_000_000);
 
     assert_eq!(cluster.spawn(2).wait_for_exit().1, Some(1));
-    let lines = report
-        .lines()
-        .skip_while(|line| !line.contains("member add"));
+    let lines = report.lines().filter(|line| line.contains("member add"));
     let mut lines = lines.map(str::trim);
     let mut members = Vec::new();
     for (index, dir) in [(1, other), (2, lost)] {
         fs::rename(&dir, dir.with_extension("old")).unwrap();
         let add = lines.next().unwrap();
-        eventually("added", || try_output(&mut node_bin_command(add)).is_ok());
+        let added = eventually("added", || try_output(&mut node_bin_command(add)).ok());
+        let variables = added
+            .lines()
+            .filter_map(|line| line.strip_prefix("ETCD_")?.split_once('='));
         let mut member = cluster.command(index);
-        member.args(shlex::split(lines.next().unwrap()).unwrap());
+        // The command already has flags for these settings, so only later flags can override them.
+        for (name, value) in variables {
+            let flag = name.to_lowercase().replace('_', "-");
+            member.arg(format!("--{flag}={}", value.trim_matches('"')));
+        }
         members.push(MemberProcess::start(member, cluster.ports[index]));
     }
     assert_eq!(keys(&members[1]), ["early", "late"]);
@@ -247,6 +252,25 @@ fn the_printed_bump_keeps_an_older_snapshot_from_lowering_the_revision() {
     ));
     output(restore.arg(snapshot).arg("--data-dir").arg(&new));
     assert!(revision_of_put(&new) > recovered);
+}
+
+#[test]
+fn a_directory_that_was_copied_into_an_earlier_copy_is_not_overlooked() {
+    let cluster = cluster_with_lagging_member();
+    let [lagging, other] = [0, 1].map(|index| cluster.default_data_dir(index));
+    let fetched = lagging.with_file_name("fetched");
+    copy_dir(&lagging, &fetched);
+    copy_dir(&other, &fetched);
+    let error = recover(&lagging, &[&fetched]).unwrap_err();
+    assert!(error.contains("contains another data directory"), "{error}");
+
+    // A member sets its own files aside under these names.
+    let mut nested = fetched.join(other.file_name().unwrap());
+    for name in ["damaged-19700101T000000", "before-recovery-1"] {
+        fs::rename(&nested, fetched.join(name)).unwrap();
+        nested = fetched.join(name);
+        recover(&lagging, &[&fetched]).unwrap();
+    }
 }
 
 #[test]

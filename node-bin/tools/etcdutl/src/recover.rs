@@ -48,6 +48,11 @@ pub(crate) enum RecoverError {
     },
     #[error("it is neither a data directory, a snapshot file nor a backup")]
     NotACopy,
+    #[error(
+        "it contains another data directory, {}, which may be more recent. This happens when a directory is copied twice \
+         to the same place. Pass only the one that you mean, or move them apart and pass both", .0.display()
+    )]
+    Nested(PathBuf),
     #[error("the backup has no history with a base snapshot")]
     NoBase,
     #[error(

@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use go_fmt::{escaped, quoted};
-use kvstore::membership::Member;
 use node_cli::{
     columns::{output_width, table},
     quotes::for_shell,
@@ -122,40 +121,22 @@ pub(super) fn next_steps(outcome: &Outcome<'_>, staged: &Path) -> String {
     if !others.is_empty() {
         lines.extend([
             "2. Keep every other member off until you have moved its data directory and any WAL directory aside.",
-            "3. With --members-file, just start them. Otherwise, add each one and start it with the flags below it, and",
-            "   wait until it has been healthy for five seconds before you add the next:",
+            "3. With --members-file, just start them. Otherwise, add each one, start it with the variables that the command",
+            "   prints, and wait until it has been healthy for five seconds before you add the next:",
         ].map(String::from));
     }
     let endpoints = for_shell(&local.client_urls.join(","));
-    let mut cluster = initial_cluster_entries(local);
     for member in others {
         let urls = for_shell(&member.peer_urls.join(","));
         if member.name.is_empty() {
             lines.push(format!("     The member at {urls} has never started, so its name is unknown. Add it as you did before."));
             continue;
         }
-        cluster.extend(initial_cluster_entries(member));
         let name = for_shell(&member.name);
         let learner = if member.is_learner { " --learner" } else { "" };
         lines.push(format!(
             "     etcdctl --endpoints={endpoints} member add {name} --peer-urls={urls}{learner}"
         ));
-        let cluster = for_shell(&cluster.join(","));
-        lines.push(format!(
-            "       --initial-cluster-state=existing --initial-cluster={cluster}"
-        ));
     }
     section("The recovery is staged. Next:", &lines)
-}
-
-/// A member that has never started has no name.
-fn name(member: &Member) -> String {
-    Some(member.name.clone())
-        .filter(|name| !name.is_empty())
-        .unwrap_or(member.id.to_string())
-}
-
-fn initial_cluster_entries(member: &Member) -> Vec<String> {
-    let entry = |url| format!("{}={url}", name(member));
-    member.peer_urls.iter().map(entry).collect()
 }

@@ -52,6 +52,10 @@ impl Source {
             source,
         };
         let backup = |url: &str| Source::backup(argument, url, cluster, identities, workspace);
+        let directory = |data_dir: &Path, wal_dir| match nested_data_dir(data_dir) {
+            Some(nested) => Err(RecoverError::Nested(nested)),
+            None => Source::directory(data_dir, wal_dir),
+        };
         match (fs::metadata(path), argument.split_once(':')) {
             (Ok(file), _) if file.is_file() => Ok(Source {
                 name: argument.into(),
@@ -60,7 +64,7 @@ impl Source {
                 evidence: Evidence::from_snapshot(path)?,
                 lacks_log_end: false,
             }),
-            (Ok(_), _) if path.join("member").exists() => Source::directory(path, None),
+            (Ok(_), _) if path.join("member").exists() => directory(path, None),
             (Ok(_), _) => {
                 let path = path::absolute(path).map_err(open_error)?;
                 backup(&format!("file://{}", path.display())).map_err(|error| match error {
@@ -70,7 +74,7 @@ impl Source {
             }
             (Err(_), Some((_, rest))) if rest.starts_with("//") => backup(argument),
             (Err(_), Some((data_dir, wal_dir))) => {
-                Source::directory(data_dir.as_ref(), Some(wal_dir.into()))
+                directory(data_dir.as_ref(), Some(wal_dir.into()))
             }
             (Err(error), None) => Err(open_error(error).into()),
         }
@@ -138,6 +142,18 @@ impl Source {
             evidence,
         })
     }
+}
+
+/// Finds a data directory inside this one, other than those in which a member has set its own files aside. `scp -r` and
+/// `cp -r` create one if their destination exists, and leave the earlier copy at the path that the operator passes.
+fn nested_data_dir(data_dir: &Path) -> Option<PathBuf> {
+    let is_set_aside =
+        |name: &str| name.starts_with("damaged-") || name.contains("before-recovery-");
+    let entries = fs::read_dir(data_dir).ok()?.flatten();
+    entries
+        .filter(|entry| !is_set_aside(&entry.file_name().to_string_lossy()))
+        .map(|entry| entry.path())
+        .find(|path| path.join("member/snap").is_dir())
 }
 
 /// Chooses the history with the most recent data, preferably of `cluster`.
