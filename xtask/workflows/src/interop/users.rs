@@ -24,7 +24,8 @@ use super::{
 use crate::{
     client::{Client, block_on, clients},
     go_etcd::GoEtcd,
-    steps::check_members_consistent,
+    process::eventually,
+    steps::{CHANGE_TIMEOUT, check_members_consistent},
 };
 
 /// A user with permission for all keys that begin with its name.
@@ -39,9 +40,15 @@ pub(super) fn users(server: &Path, etcd: &GoEtcd) -> Result<()> {
         let members = clients(&endpoints)?;
         for issuer in &endpoints {
             let token = log_in(issuer, USER)?;
-            for member in &members {
+            for (index, member) in members.iter().enumerate() {
                 let member = member.with_auth_token(Some(&token));
-                expect_code(&member, put(USER, ""), Code::Ok)?;
+                let permitted_put = || expect_code(&member, put(USER, ""), Code::Ok);
+                if index == ETCD_INDEX {
+                    // A token names the index before its login. etcd waits only for that one, so it can reject a new token.
+                    eventually(CHANGE_TIMEOUT, permitted_put)?;
+                } else {
+                    permitted_put()?;
+                }
                 expect_code(&member, put(SECRET, ""), Code::PermissionDenied)?;
             }
         }
