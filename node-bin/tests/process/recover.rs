@@ -232,7 +232,7 @@ fn the_printed_bump_keeps_an_older_snapshot_from_lowering_the_revision() {
     let dir = tempfile::tempdir().unwrap();
     let [old, new, snapshot] = ["old", "new", "snapshot"].map(|name| dir.path().join(name));
     let ports = Ports::free();
-    let member = MemberProcess::start(command("m", &old, ports), ports);
+    let mut member = MemberProcess::start(command("m", &old, ports), ports);
     member.etcdctl(&format!("snapshot save {}", snapshot.display()));
     member.terminate();
     let report = recover(&old, &[]).unwrap();
