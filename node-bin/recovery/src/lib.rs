@@ -95,7 +95,8 @@ impl Plan {
         sync_parent(&path)
     }
 
-    fn load(dir: &Path) -> io::Result<Plan> {
+    /// Reads the plan in a result's directory.
+    pub fn load(dir: &Path) -> io::Result<Plan> {
         Ok(serde_json::from_slice(&fs::read(dir.join(PLAN_FILE))?)?)
     }
 

@@ -70,7 +70,10 @@ fn the_runbook_works_as_printed() {
         match Vec::from_iter(line.split_whitespace())[..] {
             ["systemctl", "stop", "etcd"] => drop(survivor.take().unwrap().terminate()),
             ["systemctl", "start", "etcd"] => survivor = Some(cluster.restart(0)),
-            ["scp", "-r", from, to] => copy_dir(from.as_ref(), to.as_ref()),
+            ["mkdir", dir, "&&", "scp", "-r", from, to] => {
+                fs::create_dir(dir).unwrap();
+                copy_dir(from.as_ref(), to.as_ref());
+            }
             ["etcdctl", "doctor"] => {
                 let advice = String::from_utf8(tool.output().unwrap().stdout).unwrap();
                 let advice = Vec::from_iter(advice.split_whitespace()).join(" ");
@@ -236,22 +239,27 @@ fn the_printed_bump_keeps_an_older_snapshot_from_lowering_the_revision() {
     member.etcdctl(&format!("snapshot save {}", snapshot.display()));
     member.terminate();
     let report = recover(&old, &[]).unwrap();
-    let revision_of_put = |data_dir| {
-        let member = MemberProcess::start(command("m", data_dir, ports), ports);
-        member.put("key", "").unwrap();
-        member.call(request::all_keys()).unwrap().kvs[0].mod_revision
-    };
-    let recovered = revision_of_put(&old);
-    let mut words = report.split([' ', '.']);
-    let bump = words
-        .find(|word| word.starts_with("--bump-revision="))
-        .unwrap();
-    let peer = url(ports.peer);
-    let mut restore = node_bin_command(&format!(
-        "etcdutl snapshot restore --name=m --initial-cluster=m={peer} --initial-advertise-peer-urls={peer} {bump} --mark-compacted"
-    ));
-    output(restore.arg(snapshot).arg("--data-dir").arg(&new));
-    assert!(revision_of_put(&new) > recovered);
+    let member = MemberProcess::start(command("m", &old, ports), ports);
+    member.put("key", "").unwrap();
+    let recovered = member.revision();
+    let mut doctor = node_bin_command("etcdctl doctor --backup");
+    doctor
+        .arg(&snapshot)
+        .env("ETCDCTL_ENDPOINTS", url(ports.client));
+    let diagnosis = String::from_utf8(doctor.output().unwrap().stdout).unwrap();
+    drop(member);
+
+    for text in [report, diagnosis] {
+        let (_, advice) = text.split_once("--bump-revision").expect(&text);
+        let (bump, _) = advice.split_once('.').unwrap();
+        let peer = url(ports.peer);
+        let mut restore = node_bin_command(&format!(
+            "etcdutl snapshot restore --name=m --initial-cluster=m={peer} --initial-advertise-peer-urls={peer} --bump-revision{bump}"
+        ));
+        output(restore.arg(&snapshot).arg("--data-dir").arg(&new));
+        assert!(MemberProcess::start(command("m", &new, ports), ports).revision() > recovered);
+        fs::remove_dir_all(&new).unwrap();
+    }
 }
 
 #[test]
@@ -271,6 +279,18 @@ fn a_directory_that_was_copied_into_an_earlier_copy_is_not_overlooked() {
         nested = fetched.join(name);
         recover(&lagging, &[&fetched]).unwrap();
     }
+}
+
+#[test]
+fn a_second_run_with_fewer_copies_does_not_replace_a_better_result() {
+    let cluster = cluster_with_lagging_member();
+    let [lagging, other] = [0, 1].map(|index| cluster.default_data_dir(index));
+    recover(&lagging, &[]).unwrap();
+    recover(&lagging, &[&other]).unwrap();
+    recover(&lagging, &[&other]).unwrap();
+    let error = recover(&lagging, &[]).unwrap_err();
+    assert!(error.contains("an earlier run has staged"), "{error}");
+    assert_eq!(keys(&cluster.restart(0)), ["early", "late"]);
 }
 
 #[test]

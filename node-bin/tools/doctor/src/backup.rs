@@ -28,6 +28,9 @@ use super::{
     observe::{Observer, reason},
 };
 
+/// The `--bump-revision` of the manual's restore commands. A restore or a recovery raises the revision at least this much.
+const USUAL_REVISION_BUMP: usize = 1_000_000_000;
+
 pub(super) async fn check(
     file: &Path,
     connection: &Connection,
@@ -90,7 +93,14 @@ pub(super) async fn check(
     };
     let age = age.ok().and_then(|age| usize::try_from(age).ok());
     let age_text = age.map_or(String::new(), |age| {
-        format!(" The cluster is {} ahead.", pluralize(age, "revision"))
+        let mut text = format!(" The cluster is {} ahead.", pluralize(age, "revision"));
+        if age > USUAL_REVISION_BUMP / 2 {
+            let bump = age + USUAL_REVISION_BUMP;
+            text += &format!(
+                " To restore it without lowering the revision, pass --bump-revision={bump} --mark-compacted."
+            );
+        }
+        text
     });
     let (verdict, label, exit_status) = match is_equal {
         Some(true) => ("fine", "", 0),

@@ -50,7 +50,7 @@ pub(crate) enum RecoverError {
     NotACopy,
     #[error(
         "it contains another data directory, {}, which may be more recent. This happens when a directory is copied twice \
-         to the same place. Pass only the one that you mean, or move them apart and pass both", .0.display()
+         to the same place. Move it out of this directory, and then pass either or both", .0.display()
     )]
     Nested(PathBuf),
     #[error("the backup has no history with a base snapshot")]
@@ -62,6 +62,11 @@ pub(crate) enum RecoverError {
     Rewound,
     #[error("the server has already started to install a recovery; start it to complete that")]
     Unfinished,
+    #[error(
+        "an earlier run has staged a recovery from copies with more log entries, so this one was not staged. Start the \
+         member to use that recovery, or delete {} to discard it", .0.display()
+    )]
+    AlreadyStaged(PathBuf),
     #[error("member {0} was removed from the cluster, so run this command on a current member")]
     Removed(MemberId),
     #[error(

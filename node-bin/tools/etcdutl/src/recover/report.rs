@@ -77,7 +77,7 @@ pub(super) fn outcome(outcome: &Outcome<'_>) -> String {
             outcome.revision
         ),
         format!(
-            "Save a new snapshot soon. Restoring an older one lowers the revision, unless you pass --bump-revision={}.",
+            "Save a new snapshot soon. Restoring an older one lowers the revision, unless you pass --bump-revision={} --mark-compacted.",
             SUGGESTED_REVISION_BUMP.saturating_add_signed(outcome.revision)
         ),
     ];

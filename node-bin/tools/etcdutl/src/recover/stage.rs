@@ -140,6 +140,12 @@ impl<'s> Outcome<'s> {
             dropped: removed.keys().map(|id| id.0).collect(),
             log_end: LogEnd::read(wal_dir).map_err(write_error(wal_dir))?,
         };
+        // Repeating the command without one of the copies must not silently drop that copy's writes.
+        if Plan::load(&workspace.staged_dir())
+            .is_ok_and(|staged| staged.log_end == plan.log_end && staged.index > plan.index)
+        {
+            return Err(RecoverError::AlreadyStaged(workspace.staged_dir()));
+        }
         let database = workspace.dir().join(DATABASE_FILE);
         let mut store = choice.state.store;
         progress::step(
