@@ -148,8 +148,8 @@ fn continuous_backup(cluster: &Cluster, collector: &mut Collector) -> bool {
                  take backups with `etcdctl snapshot save FILE`.");
         } else if *covered_until == 0.0 && now.backup_upload_failures > 0.0 {
             collector
-                .add_member_finding(Warning, member, "cannot write its continuous backup")
-                .explain("Its uploads have failed, and it has not stored a base snapshot since it started.")
+                .add_member_finding(Warning, member, "has no confirmed continuous backup")
+                .explain("An upload has failed since it started, and no backup is known to cover its writes yet.")
                 .add_evidence("node_bin_backup_failures_total", now.backup_upload_failures, 0.0)
                 .add_step("Check its log for the cause, such as wrong credentials or a directory that it may not write to.");
         } else if *covered_until == 0.0 {

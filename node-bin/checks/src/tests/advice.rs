@@ -164,9 +164,9 @@ pub(super) const CASES: &[(Fault, Expected, &str)] = &[
     (|c| { update_all(c, |r| (r.backups, r.started) = (Some(0.0), Some(START - 1e5))); set_backup_age(c, 5.0) }, &[], "!backup"),
     (|c| set_backup_age(c, 1000.0), &[("backup", Warning, "nb")], "no writes from the last 17 min"),
     (|c| set_backup_age(c, START + 7210.0), &[("backup", Warning, "nb")], "not stored a base snapshot in 2 h"),
-    (|c| fail_backup(c, 0.0, "denied"), &[("backup", Warning, "nb")], "cannot write its continuous backup"),
-    (|c| fail_backup(c, 0.0, "quorum"), &[], "!cannot write"),
-    (|c| { let covered_until = c.at - 5.0; fail_backup(c, covered_until, "bucket") }, &[], "!cannot write"),
+    (|c| fail_backup(c, 0.0, "denied"), &[("backup", Warning, "nb")], "no confirmed continuous backup"),
+    (|c| fail_backup(c, 0.0, "quorum"), &[], "!no confirmed"),
+    (|c| { let covered_until = c.at - 5.0; fail_backup(c, covered_until, "bucket") }, &[], "!no confirmed"),
     // Members that only the observer cannot reach.
     (|c| { make_unreachable(c, 2); receive_from_both_followers(c) }, &[], "nc cannot be reached from here"),
     (|c| { make_unreachable(c, 0); make_unreachable(c, 2); set_received_bytes(c, "b", "a", 50) }, &[], "nc cannot be reached from here"),
