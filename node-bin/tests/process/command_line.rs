@@ -200,3 +200,24 @@ fn a_first_start_in_the_default_directory_warns_about_other_data() {
     assert_matches!(&paths[..], [only] if only.ends_with("/old.etcd/member"));
     assert!(overlooked_dirs().is_empty(), "a restart overlooks nothing");
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn addresses_are_reused_and_memory_is_not_locked_whatever_the_flags_say() {
+    let dir = tempfile::tempdir().unwrap();
+    let ports = Ports::free();
+    let start = || {
+        let mut command = node_bin_command("--socket-reuse-address=false --memory-mlock");
+        command.args(arguments("m", dir.path(), ports));
+        MemberProcess::start(command, ports)
+    };
+    let mut member = start();
+    // The server closes this connection first, so its end keeps the port in use.
+    let _client = std::net::TcpStream::connect(("127.0.0.1", ports.client)).unwrap();
+    member.put("key", "").unwrap();
+    let status = std::fs::read_to_string(format!("/proc/{}/status", member.pid())).unwrap();
+    let locked = status.lines().find_map(|line| line.strip_prefix("VmLck:"));
+    assert_eq!(locked.map(str::trim), Some("0 kB"));
+    member.terminate();
+    start().put("key", "").unwrap();
+}

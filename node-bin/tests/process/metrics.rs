@@ -352,3 +352,25 @@ fn the_backlog_bytes_metric_returns_to_zero_after_a_write_is_committed() {
             .contains("\nkvstore_backlog_bytes 0\n")
     });
 }
+
+#[test]
+fn metrics_that_exist_only_for_etcd_dashboards_are_constant() {
+    let member = MemberProcess::start_in_temp_dir(&[]);
+    member.put("key", "value").unwrap();
+    for phase in ["rebalance", "spill"] {
+        let name = format!("etcd_debugging_disk_backend_commit_{phase}_duration_seconds");
+        eventually_slow("a commit", || {
+            member.metric(&format!("{name}_count")) > Some(0.0)
+        });
+        assert_eq!(member.metric(&format!("{name}_sum")), Some(0.0));
+    }
+    let text = get(member.ports.client, "/metrics").1;
+    let mut lines = text.lines();
+    let version = lines
+        .find(|line| line.starts_with("etcd_server_go_version{"))
+        .unwrap();
+    assert!(
+        version.contains("=\"rust1.") && version.ends_with(" 1"),
+        "{version}"
+    );
+}

@@ -78,10 +78,10 @@ fn the_grpc_proxy_forwards_requests_and_serves_metrics_and_health() {
         let healthy_response = (200, "{\"health\":\"true\",\"reason\":\"\"}".into());
         assert_eq!(get(port, "/health"), healthy_response);
         let proxy_metrics = get(port, "/proxy/metrics").1;
-        assert!(
-            proxy_metrics.contains("\netcd_grpc_proxy_cache_hits_total 0\n"),
-            "{proxy_metrics}"
-        );
+        for kind in ["hits", "keys", "misses"] {
+            let line = format!("\netcd_grpc_proxy_cache_{kind}_total 0\n");
+            assert!(proxy_metrics.contains(&line), "{proxy_metrics}");
+        }
         assert_eq!(get(port, "/version").0, 404);
     }
     member.terminate();
