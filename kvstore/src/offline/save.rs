@@ -117,7 +117,7 @@ impl RunningChecksum {
         }
         Err(OfflineError::Checksum {
             expected: hex::encode(&self.tail),
-            found: hex::encode(&found),
+            found: hex::encode(found),
         })
     }
 }
