@@ -28,7 +28,7 @@ use super::{
     observe::{Observer, reason},
 };
 
-/// The `--bump-revision` of the manual's restore commands. A restore or a recovery raises the revision at least this much.
+/// The value of `--bump-revision` in the manual's restore commands.
 const USUAL_REVISION_BUMP: usize = 1_000_000_000;
 
 pub(super) async fn check(

@@ -1,8 +1,8 @@
 //! An ECDSA key that signs with any hash that the other side accepts.
 //!
 //! rustls signs only with the hash that matches the curve. TLS 1.3 requires that, but TLS 1.2 does not, and some clients
-//! lack SHA-512. rustls does not tell a key the protocol version, so a TLS 1.3 peer that lacks the curve's hash gets such
-//! a signature too, and rejects it. That handshake could not have succeeded anyway.
+//! lack SHA-512. rustls does not pass the protocol version to the key, so the fallback also applies in TLS 1.3. The peer
+//! rejects that signature, but the handshake would have failed without it too.
 
 use std::sync::Arc;
 
