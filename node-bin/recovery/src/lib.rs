@@ -62,6 +62,8 @@ pub struct Plan {
     pub dropped: Vec<u64>,
     /// The end of the member's log when the recovery was staged.
     pub log_end: LogEnd,
+    /// The term and index of the last entry of the copy that the data comes from.
+    pub source_end: (u64, u64),
 }
 
 /// Identifies the contents of a WAL, which may be damaged.

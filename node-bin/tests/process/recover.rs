@@ -1,9 +1,13 @@
 //! Tests of `etcdutl recover`. The simulator's `--recovery` mode adds crashes, full disks and mistakes in any order.
 
-use std::{fs, os::unix::fs::MetadataExt, path::Path, process::Command};
+use std::{fs, os::unix::fs::MetadataExt, path::Path, process::Command, sync::Arc};
 
 use kvstore::pb::etcdserverpb::StatusRequest;
-use testkit::request;
+use raft_node::{
+    disk::RealDisk,
+    wal::{Wal, WalOptions},
+};
+use testkit::{raftpb, request};
 use tonic::Code;
 
 use crate::{
@@ -288,9 +292,41 @@ fn a_second_run_with_fewer_copies_does_not_replace_a_better_result() {
     recover(&lagging, &[]).unwrap();
     recover(&lagging, &[&other]).unwrap();
     recover(&lagging, &[&other]).unwrap();
-    let error = recover(&lagging, &[]).unwrap_err();
-    assert!(error.contains("an earlier run has staged"), "{error}");
+    for flags in [&[][..], &["--dry-run".as_ref()]] {
+        let error = recover(&lagging, flags).unwrap_err();
+        assert!(error.contains("an earlier run has staged"), "{error}");
+    }
     assert_eq!(keys(&cluster.restart(0)), ["early", "late"]);
+}
+
+#[test]
+fn a_second_run_prefers_a_later_term_to_a_longer_log() {
+    let cluster = Cluster::new(3, &[]);
+    let mut members = cluster.start_leader_first();
+    let [leader, follower] = [0, 1].map(|place| cluster.position(members[place].ports));
+    members[0].put("early", "").unwrap();
+    drop(members.remove(0));
+    eventually("put", || members[0].put("late", "").is_ok());
+    drop(members);
+    let [deposed, other] = [leader, follower].map(|index| cluster.default_data_dir(index));
+    let lagging = deposed.with_file_name("lagging");
+    copy_dir(&deposed, &lagging);
+    // The old leader has logged entries that it could not replicate.
+    let wal_dir = deposed.join("member/wal");
+    let (mut wal, replay) =
+        Wal::open(Arc::new(RealDisk), &wal_dir, None, WalOptions::default()).unwrap();
+    let term = replay.hard_state.term;
+    let tail = (1..=100).map(|offset| raftpb::entry(wal.last_index() + offset, term, ""));
+    let tail = Vec::from_iter(tail);
+    wal.append(None, &tail).unwrap();
+    wal.close().unwrap();
+
+    recover(&lagging, &[&deposed]).unwrap();
+    recover(&lagging, &[&other]).unwrap();
+    recover(&deposed, &[&other]).unwrap();
+    let error = recover(&deposed, &[]).unwrap_err();
+    assert!(error.contains("an earlier run has staged"), "{error}");
+    assert_eq!(keys(&cluster.restart(leader)), ["early", "late"]);
 }
 
 #[test]

@@ -151,7 +151,7 @@ impl Operator {
         }
         // The command refuses an old copy if a restore may lie in between.
         let is_staged = self.machines.recover(member, &with_old).await;
-        // A second run may fail, because it does not replace a result that was staged from a longer log.
+        // A second run may fail, because it does not replace a result that was staged from a more recent copy.
         let is_staged_again =
             (!is_staged || random()) && self.machines.recover(member, &current[1..]).await;
         if is_staged || is_staged_again {

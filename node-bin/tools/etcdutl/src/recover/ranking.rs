@@ -176,6 +176,8 @@ pub(super) struct Ranking<'s> {
 pub(super) struct Choice<'s> {
     pub source: &'s Source,
     pub state: Candidate<'s>,
+    /// The position by which it was ranked.
+    pub position: Position,
     /// Its membership before the tail.
     pub membership: Membership,
     /// The number of its voters whose complete directories are among the copies.
@@ -231,6 +233,7 @@ impl<'s> Ranking<'s> {
             });
         }
         let position = best.and_then(|best| copies[best].position());
+        let position = position.unwrap_or_default();
         let membership = best.and_then(|best| copies[best].state.as_ref());
         let membership = membership.map(|state| (*state.store.reader().membership()).clone());
         let membership = membership.unwrap_or_default();
@@ -242,7 +245,7 @@ impl<'s> Ranking<'s> {
                 return Err(RecoverError::Superseded(copy.source.name.clone()));
             }
             // An intact copy that exceeds the chosen one contradicts it, which is reported below.
-            let may_have_more = copy.exceeds(position.unwrap_or_default())
+            let may_have_more = copy.exceeds(position)
                 || best.is_some_and(|best| copy.may_hide_restore(&copies[best]))
                 || (copy.has_unknown_end() && complete_voters < majority);
             if !salvage && may_have_more && !copy.is_complete() {
@@ -289,6 +292,7 @@ impl<'s> Ranking<'s> {
         Ok(Choice {
             source,
             state,
+            position,
             membership,
             complete_voters,
             sources,

@@ -95,6 +95,15 @@ impl<'s> Outcome<'s> {
         })
     }
 
+    /// Whether the next start would install a result with more recent data. Repeating the command without one of the
+    /// copies must not silently drop that copy's writes.
+    pub(super) fn is_behind_staged(&self, workspace: &Workspace, wal_dir: &Path) -> bool {
+        Plan::load(&workspace.staged_dir()).is_ok_and(|staged| {
+            staged.source_end > self.choice.position
+                && LogEnd::read(wal_dir).is_ok_and(|log_end| log_end == staged.log_end)
+        })
+    }
+
     /// Writes the result, and publishes it.
     pub(super) fn stage(self, workspace: &Workspace, wal_dir: &Path) -> Result<(), RecoverError> {
         let Outcome {
@@ -139,13 +148,8 @@ impl<'s> Outcome<'s> {
             old_members: String::from_utf8_lossy(&json::members(&old_members)).into(),
             dropped: removed.keys().map(|id| id.0).collect(),
             log_end: LogEnd::read(wal_dir).map_err(write_error(wal_dir))?,
+            source_end: choice.position,
         };
-        // Repeating the command without one of the copies must not silently drop that copy's writes.
-        if Plan::load(&workspace.staged_dir())
-            .is_ok_and(|staged| staged.log_end == plan.log_end && staged.index > plan.index)
-        {
-            return Err(RecoverError::AlreadyStaged(workspace.staged_dir()));
-        }
         let database = workspace.dir().join(DATABASE_FILE);
         let mut store = choice.state.store;
         progress::step(
