@@ -94,7 +94,7 @@ pub(super) async fn check(
     let age = age.ok().and_then(|age| usize::try_from(age).ok());
     let age_text = age.map_or(String::new(), |age| {
         let mut text = format!(" The cluster is {} ahead.", pluralize(age, "revision"));
-        if age > USUAL_REVISION_BUMP / 2 {
+        if age > USUAL_REVISION_BUMP / 2 && is_equal != Some(false) {
             let bump = age + USUAL_REVISION_BUMP;
             text += &format!(
                 " To restore it without lowering the revision, pass --bump-revision={bump} --mark-compacted."
