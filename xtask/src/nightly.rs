@@ -8,7 +8,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use xtask::{
     cli,
     outcome::Outcome,
-    series::{RunRecord, Series, select},
+    series::{RunRecord, Series, select, short_hash},
     workspace,
 };
 
@@ -28,8 +28,9 @@ pub fn nightly(cli::Nightly { text, long, server }: cli::Nightly) -> Result<()> 
     };
     let server = server.map(|path| workspace::resolve_server_binary(Some(path)));
     let server = server.transpose()?;
-    // A job that has passed with one kind of server is still pending for the other.
-    let suffix = if server.is_some() { "-prebuilt" } else { "" };
+    // A job that has passed with one binary is still pending for another.
+    let hash = server.as_deref().map(short_hash).transpose()?;
+    let suffix = hash.map_or(String::new(), |hash| format!("-{hash}"));
     let series = Series::open(&format!("{dir}{suffix}"))?;
     let names = stages.concat().concat();
     let is_valid_pass = |record: RunRecord| {

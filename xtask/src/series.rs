@@ -155,6 +155,12 @@ pub fn clean_commit() -> Result<Option<String>> {
     Ok(changes.is_empty().then(|| commit.trim().into()))
 }
 
+/// The start of a binary's SHA-256, which names the directory of its results.
+pub fn short_hash(file: &Path) -> Result<String> {
+    let output = workspace::output_of(workspace::new_command("sha256sum").arg(file))?;
+    Ok(format!("{output:.12}"))
+}
+
 /// Runs a command with its output redirected to `log`, and prints the log's last line every minute.
 fn run(command_line: &str, command: &mut Command, log: &Path) -> Result<Outcome> {
     workspace::log_to(command, log)?;

@@ -8,7 +8,7 @@
 use std::{fs, path::Path, thread::available_parallelism};
 
 use anyhow::{Context, Result, bail};
-use xtask::series::{Series, clean_commit, select};
+use xtask::series::{Series, clean_commit, select, short_hash};
 
 use super::{
     chart,
@@ -132,11 +132,6 @@ pub fn bench(filter: &str, binaries: &Binaries) -> Result<()> {
         println!("\nThe pages stay as they are until all parts have figures.");
     }
     series.summarize(&names)
-}
-
-fn short_hash(file: &Path) -> Result<String> {
-    let output = workspace::output_of(workspace::new_command("sha256sum").arg(file))?;
-    Ok(format!("{output:.12}"))
 }
 
 /// Identifies the measured build from its `--version` output, because the work tree may be at another commit.

@@ -2,7 +2,10 @@
 //!
 //! Both clusters stay up for the whole run, and their rounds alternate.
 
-use std::path::{Path, PathBuf};
+use std::{
+    env,
+    path::{Path, PathBuf},
+};
 
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
@@ -141,10 +144,11 @@ pub struct Binaries {
 }
 
 impl Binaries {
-    /// Returns the server given on the command line, or else builds the workspace's server.
+    /// Returns the server given on the command line or by `nightly`, or else builds the workspace's server.
     pub fn server(&self) -> Result<PathBuf> {
         self.server
             .clone()
+            .or_else(|| env::var_os(workspace::SERVER_VARIABLE).map(PathBuf::from))
             .map_or_else(workspace::build_benchmark_server, Ok)
     }
 
