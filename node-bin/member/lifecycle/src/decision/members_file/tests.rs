@@ -141,6 +141,7 @@ fn plan(conditions: &str, responses: &str) -> String {
             }
             "healed-today" => local.last_healing = Some(Default::default()),
             "existing" => config.initial_cluster_state = ClusterState::Existing,
+            "pinned" => config.healing.as_mut().unwrap().cluster_id = Some(LOCAL_CLUSTER),
             "unlisted" => config.name = "z".into(),
             "snapshot" => observation.settings.snapshot_file = Some("s".into()),
             "just-started" => observation.has_listened = false,
@@ -178,6 +179,8 @@ fn members_file_startup_decisions_follow_the_documented_safety_rules() {
         ("empty just-started", "empty empty", "listening"),
         ("empty saw-cluster", "empty empty", "has seen cluster 7"),
         ("empty existing snapshot", "empty empty", "does not bootstrap"),
+        ("empty pinned", "empty empty", "Wait("),
+        ("empty pinned snapshot", "empty empty", "Wait("),
         ("empty bad-password", "empty empty", "bad password"),
         // Data is used only at its own peer URLs.
         ("intact", "silent silent", "Restart"),
