@@ -53,7 +53,7 @@ const HEADLINES: [[&str; 4]; 7] = [
     ["Peak memory while loading a million keys (MB)", "bench store", "load", "peak memory (MB)"],
     ["Pause in writes after the leader's process is killed (ms). Writes in flight fail, and a crash behind a proxy takes as long as with etcd", "bench restarts", "failover after kill -9", "recovery time (ms)"],
     ["Time for a follower with 200 MB of data to restart and catch up on 2000 puts (ms)", "bench restarts", "catch-up after 2000 missed puts, 200 MB of data", "recovery time (ms)"],
-    ["**Where etcd is ahead:** peak memory while 1000 clients write for a fixed time (MB)", "bench", "put, 1000 clients", "peak memory (MB)"],
+    ["Peak memory while 1000 clients write (MB)", "bench", "put, 1000 clients", "peak memory (MB)"],
 ];
 
 /// Runs the missing benchmarks whose commands contain `filter`. Writes the pages once none is missing.
