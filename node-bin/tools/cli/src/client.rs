@@ -115,7 +115,7 @@ pub struct Connection {
     /// Connection timeout; 0 means 20s
     #[arg(long, value_parser = duration::flag, default_value = "2s", env = "ETCDCTL_DIAL_TIMEOUT")]
     dial_timeout: Duration,
-    /// Timeout for the whole command; if unset, the command times out only when a member stops responding
+    /// Timeout for the whole command; if unset, most requests time out after 5s, and long operations when the member stops responding
     #[arg(long, value_parser = duration::flag, env = "ETCDCTL_COMMAND_TIMEOUT")]
     command_timeout: Option<Duration>,
     /// Interval between keepalive pings; at least 10s, or 0 to disable them
