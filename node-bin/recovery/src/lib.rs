@@ -11,6 +11,7 @@
 #![forbid(unsafe_code)]
 
 use std::{
+    cell::LazyCell,
     fs,
     io::{self, ErrorKind, Write},
     path::{Path, PathBuf},
@@ -39,6 +40,8 @@ pub const STAGED_DIR: &str = "recovered";
 pub const ACCEPTED_DIR: &str = "recovering";
 /// The name of the database in that directory.
 pub const DATABASE_FILE: &str = "db";
+/// The prefix of that name once the result has been set aside.
+const UNUSED_PREFIX: &str = "unused-recovery-";
 const PLAN_FILE: &str = "plan.json";
 /// This file appears in that directory once all old files have been set aside.
 const MOVED_FILE: &str = "moved";
@@ -155,12 +158,23 @@ pub fn staged(config: &Config) -> io::Result<Option<Plan>> {
 /// Renames the staged recovery in `snap_dir`, so that it is never used. Returns its new path.
 pub fn set_aside(snap_dir: &Path) -> io::Result<PathBuf> {
     let mut seconds = node_go::clock::unix_time().as_secs();
-    let path = |seconds| snap_dir.join(format!("unused-recovery-{seconds}"));
+    let path = |seconds| snap_dir.join(format!("{UNUSED_PREFIX}{seconds}"));
     while exists(&path(seconds))? {
         seconds += 1;
     }
     rename(&snap_dir.join(STAGED_DIR), &path(seconds))?;
     RealDisk.sync_dir(snap_dir).map(|()| path(seconds))
+}
+
+/// Returns the staged or unused result with the most recent data, among those that the member has not run since.
+pub fn most_recent_result(snap_dir: &Path, wal_dir: &Path) -> Option<(PathBuf, Plan)> {
+    let names = RealDisk.list(snap_dir).ok()?.into_iter();
+    let dirs = names.filter(|name| name == STAGED_DIR || name.starts_with(UNUSED_PREFIX));
+    let dirs = dirs.map(|name| snap_dir.join(name));
+    let log_end = LazyCell::new(|| LogEnd::read(wal_dir).ok());
+    dirs.filter_map(|dir| Some((dir.clone(), Plan::load(&dir).ok()?)))
+        .filter(|(_, plan)| log_end.as_ref() == Some(&plan.log_end))
+        .max_by_key(|(dir, plan)| (plan.source_end, dir.ends_with(STAGED_DIR)))
 }
 
 /// Commits the member to its staged recovery.

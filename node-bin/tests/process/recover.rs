@@ -141,7 +141,7 @@ fn a_recovery_changes_nothing_until_the_next_start_and_keeps_the_old_files() {
     // This copy has more keys, but the cluster has continued without them.
     let report = recover(&own, &[&cluster.default_data_dir(1)]).unwrap();
     assert!(
-        report.contains("left out: before the last recovery"),
+        report.contains("left out: before the last recovery") && report.contains("repair --output"),
         "{report}"
     );
     let member = cluster.restart(0);
@@ -289,6 +289,8 @@ fn a_directory_that_was_copied_into_an_earlier_copy_is_not_overlooked() {
 fn a_second_run_with_fewer_copies_does_not_replace_a_better_result() {
     let cluster = cluster_with_lagging_member();
     let [lagging, other] = [0, 1].map(|index| cluster.default_data_dir(index));
+    let twin = lagging.with_file_name("twin");
+    copy_dir(&lagging, &twin);
     recover(&lagging, &[]).unwrap();
     recover(&lagging, &[&other]).unwrap();
     recover(&lagging, &[&other]).unwrap();
@@ -296,6 +298,15 @@ fn a_second_run_with_fewer_copies_does_not_replace_a_better_result() {
         let error = recover(&lagging, flags).unwrap_err();
         assert!(error.contains("an earlier run has staged"), "{error}");
     }
+    // The result counts when it is in a copy, and when the server has set it aside.
+    let [staged, unused] =
+        ["recovered", "unused-recovery-1"].map(|name| lagging.join("member/snap").join(name));
+    fs::rename(&staged, &unused).unwrap();
+    for (own, copies) in [(&lagging, &[][..]), (&twin, &[&*lagging])] {
+        let error = recover(own, copies).unwrap_err();
+        assert!(error.contains("an earlier run has staged"), "{error}");
+    }
+    fs::rename(&unused, &staged).unwrap();
     assert_eq!(keys(&cluster.restart(0)), ["early", "late"]);
 }
 

@@ -53,7 +53,7 @@ pub(super) async fn install_recovery(
                 change_files(config, |config| recovery::set_aside(&config.snap_dir())).await?;
             takeover.map_err(|objection| {
                 DurableLogError::Lost(format!(
-                    "{objection}. The recovery is canceled; run `etcdutl recover` again if you still need it"
+                    "{objection}. The recovery is canceled; run `etcdutl recover` again with the same copies if you still need it"
                 ))
             })?;
             tracing::warn!(kept = %kept.display(), "ignoring the staged recovery, because the cluster has a quorum");

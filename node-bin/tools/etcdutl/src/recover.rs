@@ -63,8 +63,8 @@ pub(crate) enum RecoverError {
     #[error("the server has already started to install a recovery; start it to complete that")]
     Unfinished,
     #[error(
-        "an earlier run has staged a recovery from a more recent copy. Start the member to use it, run this command \
-         with all copies, or delete {} to discard it", .0.display()
+        "an earlier run has staged a recovery from a more recent copy in {}. Pass that copy too, or delete that \
+         directory to discard its writes. To use it instead, make sure that it is named `recovered`, and start its member", .0.display()
     )]
     AlreadyStaged(PathBuf),
     #[error("member {0} was removed from the cluster, so run this command on a current member")]
@@ -157,16 +157,13 @@ impl Recover {
         let ranking = Ranking::new(copies);
         print(report::copies(&ranking));
         let outcome = Outcome::new(ids, ranking.choose(self.salvage)?)?;
-        let wal_dir = wal_dir.unwrap_or(self.data_dir.join("member/wal"));
-        if outcome.is_behind_staged(&workspace, &wal_dir) {
-            return Err(RecoverError::AlreadyStaged(workspace.staged_dir()));
-        }
         print(report::outcome(&outcome));
         if self.dry_run {
             print("\nThis was a dry run, so nothing was staged.\n".into());
             return Ok(());
         }
         let next_steps = report::next_steps(&outcome, &workspace.staged_dir());
+        let wal_dir = wal_dir.unwrap_or(self.data_dir.join("member/wal"));
         outcome.stage(&workspace, &wal_dir)?;
         print(next_steps);
         Ok(())

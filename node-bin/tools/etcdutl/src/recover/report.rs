@@ -52,7 +52,15 @@ pub(super) fn copies(ranking: &Ranking<'_>) -> String {
         .iter()
         .filter(|copy| copy.exclusion.is_none());
     let damage = examined.map(|copy| report::corruption_lines(&copy.source.evidence));
+    let is_superseded = |copy: &Copy<'_>| copy.exclusion == Some(Exclusion::BeforeRecovery);
+    let advice = if ranking.copies.iter().any(is_superseded) {
+        "\nWrites that the last recovery lacked cannot be merged. To inspect a directory that was left out, export it with\n\
+         `etcdutl repair --output`.\n"
+    } else {
+        ""
+    };
     table(&Vec::from_iter(rows), 3, output_width())
+        + advice
         + &section("Damage", &Vec::from_iter(damage.flatten()))
 }
 

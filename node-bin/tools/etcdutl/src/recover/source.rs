@@ -7,6 +7,7 @@ use std::{
 
 use node_backup::{BackupError, History, Info, Target};
 use node_cli::progress;
+use node_recovery::{Plan, most_recent_result};
 use raft_node::{
     disk::RealDisk,
     wal::{self, salvage::Defect},
@@ -29,6 +30,8 @@ pub(super) struct Source {
     pub evidence: Evidence,
     /// Whether the end of its WAL is missing or corrupt, rather than torn by a crash.
     pub lacks_log_end: bool,
+    /// The most recent result of an earlier run that it contains, and the directory of that result.
+    pub earlier_result: Option<(PathBuf, Plan)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -63,6 +66,7 @@ impl Source {
                 cluster: None,
                 evidence: Evidence::from_snapshot(path)?,
                 lacks_log_end: false,
+                earlier_result: None,
             }),
             (Ok(_), _) if path.join("member").exists() => directory(path, None),
             (Ok(_), _) => {
@@ -85,13 +89,13 @@ impl Source {
         wal_dir: Option<PathBuf>,
     ) -> Result<Source, RecoverError> {
         let evidence = Evidence::gather(data_dir, wal_dir.clone())?;
+        let wal_dir = wal_dir.unwrap_or(data_dir.join("member/wal"));
         let log = &evidence.log;
         let is_rejected_by_server = || {
             let start = log
                 .snapshots
                 .iter()
                 .rfind(|record| record.index <= log.commit);
-            let wal_dir = wal_dir.unwrap_or(data_dir.join("member/wal"));
             wal::verify(&RealDisk, &wal_dir, start.cloned()).is_err()
         };
         let has_defective_end = log.ends_with_gap
@@ -104,6 +108,7 @@ impl Source {
             kind: Kind::Directory,
             lacks_log_end: log.segments == 0 || (has_defective_end && is_rejected_by_server()),
             cluster: evidence.log.owner.map(|owner| owner.cluster_id),
+            earlier_result: most_recent_result(&data_dir.join("member/snap"), &wal_dir),
             evidence,
         })
     }
@@ -139,6 +144,7 @@ impl Source {
             kind: Kind::Backup,
             cluster: Some(ClusterId(info.cluster_id)),
             lacks_log_end: false,
+            earlier_result: None,
             evidence,
         })
     }

@@ -38,6 +38,12 @@ pub(super) struct Outcome<'s> {
 
 impl<'s> Outcome<'s> {
     pub(super) fn new(ids: Metadata, choice: Choice<'s>) -> Result<Outcome<'s>, RecoverError> {
+        // Repeating the command without one of the copies must not silently drop that copy's writes.
+        let sources = choice.sources.iter();
+        let mut earlier = sources.filter_map(|source| source.earlier_result.as_ref());
+        if let Some((dir, _)) = earlier.find(|(_, plan)| plan.source_end > choice.position) {
+            return Err(RecoverError::AlreadyStaged(dir.clone()));
+        }
         let reader = choice.state.store.reader();
         let mut known = BTreeMap::<MemberId, Option<Member>>::new();
         for source in &choice.sources {
@@ -92,15 +98,6 @@ impl<'s> Outcome<'s> {
                 .epoch()
                 .unused_revision(highest, SystemTime::now()),
             choice,
-        })
-    }
-
-    /// Whether the next start would install a result with more recent data. Repeating the command without one of the
-    /// copies must not silently drop that copy's writes.
-    pub(super) fn is_behind_staged(&self, workspace: &Workspace, wal_dir: &Path) -> bool {
-        Plan::load(&workspace.staged_dir()).is_ok_and(|staged| {
-            staged.source_end > self.choice.position
-                && LogEnd::read(wal_dir).is_ok_and(|log_end| log_end == staged.log_end)
         })
     }
 
