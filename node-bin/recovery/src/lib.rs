@@ -166,7 +166,8 @@ pub fn set_aside(snap_dir: &Path) -> io::Result<PathBuf> {
     RealDisk.sync_dir(snap_dir).map(|()| path(seconds))
 }
 
-/// Returns the staged or unused result with the most recent data, among those that the member has not run since.
+/// Returns the staged or unused result with the most recent data. Ignores a result if the WAL has changed since it was
+/// staged.
 pub fn most_recent_result(snap_dir: &Path, wal_dir: &Path) -> Option<(PathBuf, Plan)> {
     let names = RealDisk.list(snap_dir).ok()?.into_iter();
     let dirs = names.filter(|name| name == STAGED_DIR || name.starts_with(UNUSED_PREFIX));

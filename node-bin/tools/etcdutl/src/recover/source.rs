@@ -30,7 +30,7 @@ pub(super) struct Source {
     pub evidence: Evidence,
     /// Whether the end of its WAL is missing or corrupt, rather than torn by a crash.
     pub lacks_log_end: bool,
-    /// The most recent result of an earlier run that it contains, and the directory of that result.
+    /// The path and plan of the most recent result that an earlier run has left in this data directory.
     pub earlier_result: Option<(PathBuf, Plan)>,
 }
 
