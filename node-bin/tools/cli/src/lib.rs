@@ -40,6 +40,18 @@ use tokio::{
 
 use self::client::ClientError;
 
+/// The value of `--bump-revision` in the restore commands that the tools suggest. A cluster needs more than a week at
+/// 1000 writes per second to create this many revisions.
+pub const SUGGESTED_REVISION_BUMP: u64 = 1_000_000_000;
+
+/// Returns a larger bump if [`SUGGESTED_REVISION_BUMP`] leaves too little margin for data that is this many revisions behind.
+/// The result is rounded so that further writes rarely change it, because members that are restored with different bumps
+/// diverge.
+pub fn larger_revision_bump(revisions_behind: u64) -> Option<u64> {
+    let steps = revisions_behind / SUGGESTED_REVISION_BUMP + 2;
+    (revisions_behind > SUGGESTED_REVISION_BUMP / 2).then(|| steps * SUGGESTED_REVISION_BUMP)
+}
+
 /// Why a tool failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ToolError {

@@ -16,6 +16,7 @@ use node_cli::{
     ToolError,
     cleanup::Cleanup,
     client::{Connection, SHORT_TIMEOUT},
+    larger_revision_bump,
     output::pluralize,
     password::Input,
     snapshot_file,
@@ -27,9 +28,6 @@ use super::{
     Diagnosis, PROBLEMS, UNKNOWN,
     observe::{Observer, reason},
 };
-
-/// The value of `--bump-revision` in the manual's restore commands.
-const USUAL_REVISION_BUMP: usize = 1_000_000_000;
 
 pub(super) async fn check(
     file: &Path,
@@ -94,8 +92,7 @@ pub(super) async fn check(
     let age = age.ok().and_then(|age| usize::try_from(age).ok());
     let age_text = age.map_or(String::new(), |age| {
         let mut text = format!(" The cluster is {} ahead.", pluralize(age, "revision"));
-        if age > USUAL_REVISION_BUMP / 2 && is_equal != Some(false) {
-            let bump = age + USUAL_REVISION_BUMP;
+        if let Some(bump) = larger_revision_bump(age as u64) && is_equal != Some(false) {
             text += &format!(
                 " To restore it without lowering the revision, pass --bump-revision={bump} --mark-compacted."
             );

@@ -33,10 +33,6 @@ use raft_node::{
 };
 use transport_core::raftpb::{ConfState, SnapshotMetadata};
 
-/// The value of `--bump-revision` in the restore commands that the tools suggest. A cluster needs more than a week at
-/// 1000 writes per second to create this many revisions.
-pub(crate) const SUGGESTED_REVISION_BUMP: u64 = 1_000_000_000;
-
 /// Temporary name of the `member` directory while it is being written.
 const STAGING_DIR_NAME: &str = "member.part";
 

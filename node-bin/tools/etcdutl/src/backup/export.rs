@@ -10,7 +10,10 @@ use std::{
 use clap::Args;
 use kvstore::{bolt::files::with_suffix, pb::etcdserverpb::AlarmType};
 use node_backup::{Archive, BackupError, HistoryId, Target};
-use node_cli::{ToolError, cleanup::Cleanup, output, quotes::for_shell};
+use node_cli::{
+    SUGGESTED_REVISION_BUMP, ToolError, cleanup::Cleanup, larger_revision_bump, output,
+    quotes::for_shell,
+};
 use serde_json::json;
 
 use super::{
@@ -18,7 +21,6 @@ use super::{
     report::Report,
     times::{format_timestamp, parse_past_time, unix_ms_ago},
 };
-use crate::restore::SUGGESTED_REVISION_BUMP;
 
 #[derive(Args)]
 pub struct Export {
@@ -83,9 +85,7 @@ impl Export {
         // been restored before, so print a warning in that case.
         let max_revision =
             (histories.iter().map(|history| history.end().revision)).fold(state.revision, i64::max);
-        let revisions_ahead = max_revision.abs_diff(state.revision);
-        if revisions_ahead > SUGGESTED_REVISION_BUMP / 2 {
-            let bump = (revisions_ahead / SUGGESTED_REVISION_BUMP + 2) * SUGGESTED_REVISION_BUMP;
+        if let Some(bump) = larger_revision_bump(max_revision.abs_diff(state.revision)) {
             warnings.push(format!(
                 "The backup reaches revision {max_revision}. If clients have seen that revision, restore all members with \
                  --bump-revision {bump} instead of the value in the suggested command."

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use go_fmt::{escaped, quoted};
 use node_cli::{
+    SUGGESTED_REVISION_BUMP,
     columns::{output_width, table},
     quotes::for_shell,
 };
@@ -13,10 +14,7 @@ use super::{
     source::Kind,
     stage::Outcome,
 };
-use crate::{
-    repair::report::{self, section},
-    restore::SUGGESTED_REVISION_BUMP,
-};
+use crate::repair::report::{self, section};
 
 /// Lists the copies in a table, followed by their damage.
 pub(super) fn copies(ranking: &Ranking<'_>) -> String {
@@ -95,10 +93,11 @@ pub(super) fn outcome(outcome: &Outcome<'_>) -> String {
             "Only {complete} of {voters} voters' directories are intact and were examined, so the others may have later writes."
         ));
     }
+    // A new cluster is at 3.0 until its leader knows the versions of all members.
     if let Some(version) = choice
         .membership
         .cluster_version()
-        .filter(|version| (version.major, version.minor) < (3, 6))
+        .filter(|version| version.major == 3 && (1..6).contains(&version.minor))
     {
         lines.push(format!(
             "The cluster version is {version}. To be able to return to that etcd, start with --announced-server-version={version}."

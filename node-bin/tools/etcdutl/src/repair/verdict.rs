@@ -2,7 +2,10 @@
 //! command.
 
 use kvstore::{OpenError, membership::Membership, pb::etcdserverpb::RangeRequest};
-use node_cli::{columns::output_width, optional_path, quotes::for_shell, wrap::hanging_indent};
+use node_cli::{
+    SUGGESTED_REVISION_BUMP, columns::output_width, optional_path, quotes::for_shell,
+    wrap::hanging_indent,
+};
 use raft_node::{disk::RealDisk, wal::salvage::Defect};
 use raft_node_runtime::marker::{Marker, MarkerKind};
 
@@ -12,7 +15,6 @@ use super::{
     evidence::{Base, Evidence},
     report,
 };
-use crate::restore::SUGGESTED_REVISION_BUMP;
 
 /// How much of the data can be recovered.
 #[derive(Clone, Copy, PartialEq, Eq)]
