@@ -2,7 +2,7 @@
 
 mod jobs;
 
-use std::{collections::BTreeSet, thread};
+use std::{collections::BTreeSet, env, path::PathBuf, thread};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use xtask::{
@@ -26,16 +26,17 @@ pub fn nightly(cli::Nightly { text, long, server }: cli::Nightly) -> Result<()> 
     } else {
         (jobs::GATE, "nightly/gate")
     };
+    let server = server.or(env::var_os(workspace::SERVER_VARIABLE).map(PathBuf::from));
     let server = server.map(|path| workspace::resolve_server_binary(Some(path)));
     let server = server.transpose()?;
-    // A job that has passed with one binary is still pending for another.
-    let hash = server.as_deref().map(short_hash).transpose()?;
-    let suffix = hash.map_or(String::new(), |hash| format!("-{hash}"));
-    let series = Series::open(&format!("{dir}{suffix}"))?;
+    let server_hash = server.as_deref().map(short_hash).transpose()?;
+    let series = Series::open(dir)?;
     let names = stages.concat().concat();
     let is_valid_pass = |record: RunRecord| {
         let is_current = record.commit.is_some() && record.commit == series.commit;
-        record.outcome == Outcome::Passed && (long || is_current)
+        record.outcome == Outcome::Passed
+            && record.server_hash == server_hash
+            && (long || is_current)
     };
     let mut pending = BTreeSet::from_iter(select(&names, text.as_deref().unwrap_or_default())?);
     pending.retain(|name| text.is_some() || !series.result(name).is_some_and(is_valid_pass));
@@ -132,6 +133,7 @@ mod tests {
                 outcome,
                 seconds: 1,
                 commit: None,
+                server_hash: None,
                 command_line: "old".into(),
             };
             command_line("a|b c|d e|f SEED SEED+10", Some(last), 7)

@@ -30,6 +30,8 @@ pub struct RunRecord {
     pub seconds: u64,
     /// The commit that was tested, or `None` if there were uncommitted changes.
     pub commit: Option<String>,
+    /// The [`short_hash`] of the server, if it was not built from that commit.
+    pub server_hash: Option<String>,
     /// The arguments after `cargo xtask`.
     pub command_line: String,
 }
@@ -62,10 +64,13 @@ impl Series {
     pub fn result(&self, name: &str) -> Option<RunRecord> {
         let text = fs::read_to_string(self.file(name, "result")).ok()?;
         let mut fields = text.splitn(4, ' ');
+        let (code, seconds) = (fields.next()?, fields.next()?);
+        let mut tested = fields.next()?.split('+').map(String::from);
         Some(RunRecord {
-            outcome: Outcome::from_exit_code(fields.next()?.parse().ok()),
-            seconds: fields.next()?.parse().ok()?,
-            commit: Some(fields.next()?.into()).filter(|commit| commit != UNCOMMITTED),
+            outcome: Outcome::from_exit_code(code.parse().ok()),
+            seconds: seconds.parse().ok()?,
+            commit: tested.next().filter(|commit| commit != UNCOMMITTED),
+            server_hash: tested.next(),
             command_line: fields.next()?.into(),
         })
     }
@@ -73,7 +78,12 @@ impl Series {
     /// Runs a workflow of this binary with extra arguments and saves its result. A failed workflow is not an error.
     pub fn run(&self, name: &str, extra_args: &[&Path]) -> Result<()> {
         let mut command = workspace::new_command(&self.executable);
-        self.run_and_record(name, name, command.args(name.split(' ')).args(extra_args))
+        self.run_and_record(
+            name,
+            name,
+            None,
+            command.args(name.split(' ')).args(extra_args),
+        )
     }
 
     /// Runs this binary with the given command line and saves the result under `name`. A failed workflow is not an
@@ -93,21 +103,28 @@ impl Series {
         self.run_and_record(
             name,
             command_line,
+            server.map(short_hash).transpose()?,
             command.arg(&self.executable).args(command_line.split(' ')),
         )
     }
 
-    fn run_and_record(&self, name: &str, command_line: &str, command: &mut Command) -> Result<()> {
+    fn run_and_record(
+        &self,
+        name: &str,
+        command_line: &str,
+        server_hash: Option<String>,
+        command: &mut Command,
+    ) -> Result<()> {
         println!("== {command_line}");
         let commit = clean_commit().ok().flatten();
         let started = Instant::now();
         let code = run(command_line, command, &self.file(name, "log"))? as u8;
         let commit = commit.filter(|commit| clean_commit().ok().flatten().as_ref() == Some(commit));
-        let commit = commit.as_deref().unwrap_or(UNCOMMITTED);
+        let tested = describe(commit, server_hash);
         let seconds = started.elapsed().as_secs();
         workspace::write(
             &self.file(name, "result"),
-            format!("{code} {seconds} {commit} {command_line}"),
+            format!("{code} {seconds} {tested} {command_line}"),
         )
     }
 
@@ -123,18 +140,25 @@ impl Series {
                 outcome,
                 seconds,
                 commit,
+                server_hash,
                 command_line: line,
             }) = self.result(name)
             else {
                 println!("{:<29} {name}", "not run");
                 return Outcome::Skipped;
             };
-            let commit = commit.as_deref().unwrap_or(UNCOMMITTED);
-            println!("{outcome:<9} {seconds:>5} s {commit:<11} {line}");
+            let tested = describe(commit, server_hash);
+            println!("{outcome:<9} {seconds:>5} s {tested:<11} {line}");
             outcome
         };
         outcome::summarize(&Vec::from_iter(names.iter().map(print_row)), "workflows")
     }
+}
+
+/// Names what a run has tested, as `COMMIT` or `COMMIT+HASH`.
+fn describe(commit: Option<String>, server_hash: Option<String>) -> String {
+    let suffix = server_hash.map_or(String::new(), |hash| format!("+{hash}"));
+    commit.unwrap_or(UNCOMMITTED.into()) + &suffix
 }
 
 /// Returns the names that contain `filter`.
@@ -155,7 +179,7 @@ pub fn clean_commit() -> Result<Option<String>> {
     Ok(changes.is_empty().then(|| commit.trim().into()))
 }
 
-/// The start of a binary's SHA-256, which names the directory of its results.
+/// The start of a binary's SHA-256, which identifies it in results.
 pub fn short_hash(file: &Path) -> Result<String> {
     let output = workspace::output_of(workspace::new_command("sha256sum").arg(file))?;
     Ok(format!("{output:.12}"))
@@ -209,5 +233,24 @@ mod tests {
             assert_eq!(fs::read(series().file("-c", "log")).unwrap(), b"passed\n");
         }
         assert_eq!(outcome("other"), None);
+    }
+
+    #[test]
+    fn a_result_records_the_server_that_was_tested() {
+        let series = Series {
+            commit: None,
+            dir: workspace::target_subdir("nightly/test").unwrap(),
+            executable: "printenv".into(),
+        };
+        let server = series.file("server", "bin");
+        workspace::write(&server, "abc").unwrap();
+        series
+            .run_as("server", workspace::SERVER_VARIABLE, false, Some(&server))
+            .unwrap();
+        let record = series.result("server").unwrap();
+        assert_eq!(record.server_hash.as_deref(), Some("ba7816bf8f01"));
+        assert_eq!(record.command_line, workspace::SERVER_VARIABLE);
+        let log = workspace::read(&series.file("server", "log")).unwrap();
+        assert_eq!(Path::new(log.trim()), server);
     }
 }
