@@ -69,11 +69,13 @@ pub struct Plan {
     pub source_end: (u64, u64),
 }
 
-/// Identifies the contents of a WAL, which may be damaged.
+/// Identifies the entries of a WAL, which may be damaged. It does not change when they become committed, which a member can
+/// learn from a peer's vote, without a quorum.
 #[derive(PartialEq, Serialize, Deserialize)]
 pub struct LogEnd {
     owner: Option<(u64, u64)>,
-    commit: u64,
+    /// Above the last entry if the log ends with a snapshot.
+    last_index: u64,
     last_entry: Option<(u64, u64)>,
 }
 
@@ -84,7 +86,7 @@ impl LogEnd {
         let last = (log.uncommitted.back()).or(log.committed.values().next_back());
         Ok(LogEnd {
             owner: log.owner.map(|ids| (ids.cluster_id.0, ids.node_id.0)),
-            commit: log.commit,
+            last_index: log.commit.max(last.map_or(0, |entry| entry.index)),
             last_entry: last.map(|entry| (entry.index, entry.term)),
         })
     }
@@ -166,15 +168,19 @@ pub fn set_aside(snap_dir: &Path) -> io::Result<PathBuf> {
     RealDisk.sync_dir(snap_dir).map(|()| path(seconds))
 }
 
-/// Returns the staged or unused result with the most recent data. Ignores a result if the WAL has changed since it was
-/// staged.
+/// Returns the result with the most recent data among those that have not been installed. Unless the server has accepted
+/// it, ignores a result if the WAL has changed since it was staged.
 pub fn most_recent_result(snap_dir: &Path, wal_dir: &Path) -> Option<(PathBuf, Plan)> {
     let names = RealDisk.list(snap_dir).ok()?.into_iter();
-    let dirs = names.filter(|name| name == STAGED_DIR || name.starts_with(UNUSED_PREFIX));
-    let dirs = dirs.map(|name| snap_dir.join(name));
+    let is_result = |name: &String| {
+        name == STAGED_DIR || name == ACCEPTED_DIR || name.starts_with(UNUSED_PREFIX)
+    };
+    let dirs = names.filter(is_result).map(|name| snap_dir.join(name));
     let log_end = LazyCell::new(|| LogEnd::read(wal_dir).ok());
     dirs.filter_map(|dir| Some((dir.clone(), Plan::load(&dir).ok()?)))
-        .filter(|(_, plan)| log_end.as_ref() == Some(&plan.log_end))
+        .filter(|(dir, plan)| {
+            dir.ends_with(ACCEPTED_DIR) || log_end.as_ref() == Some(&plan.log_end)
+        })
         .max_by_key(|(dir, plan)| (plan.source_end, dir.ends_with(STAGED_DIR)))
 }
 

@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::MetadataExt, path::Path, process::Command, sync::Arc
 use kvstore::pb::etcdserverpb::StatusRequest;
 use raft_node::{
     disk::RealDisk,
-    wal::{Wal, WalOptions},
+    wal::{Replay, Wal, WalOptions},
 };
 use testkit::{raftpb, request};
 use tonic::Code;
@@ -34,6 +34,11 @@ fn restore(snapshot: &Path, data_dir: &Path, ports: Ports) {
 
 fn copy_dir(from: &Path, to: &Path) {
     output(Command::new("cp").arg("-r").args([from, to]));
+}
+
+fn open_wal(data_dir: &Path) -> (Wal, Replay) {
+    let dir = data_dir.join("member/wal");
+    Wal::open(Arc::new(RealDisk), &dir, None, WalOptions::default()).unwrap()
 }
 
 pub(crate) fn keys(member: &MemberProcess) -> Vec<String> {
@@ -65,7 +70,7 @@ fn the_runbook_works_as_printed() {
     let commands = Vec::from_iter(commands.map(|line| {
         line.replace("root@10.0.0.2:/var/lib/etcd", other.to_str().unwrap())
             .replace("/var/lib/etcd", own.to_str().unwrap())
-            .replace("/var/tmp/n2", fetched.to_str().unwrap())
+            .replace("$copies", fetched.to_str().unwrap())
     }));
     assert!(commands.len() <= 8);
     for line in commands {
@@ -74,10 +79,8 @@ fn the_runbook_works_as_printed() {
         match Vec::from_iter(line.split_whitespace())[..] {
             ["systemctl", "stop", "etcd"] => drop(survivor.take().unwrap().terminate()),
             ["systemctl", "start", "etcd"] => survivor = Some(cluster.restart(0)),
-            ["mkdir", dir, "&&", "scp", "-r", from, to] => {
-                fs::create_dir(dir).unwrap();
-                copy_dir(from.as_ref(), to.as_ref());
-            }
+            ["copies=$(mktemp", "-d", ..] => fs::create_dir(&fetched).unwrap(),
+            ["scp", "-r", from, to] => copy_dir(from.as_ref(), to.as_ref()),
             ["etcdctl", "doctor"] => {
                 let advice = String::from_utf8(tool.output().unwrap().stdout).unwrap();
                 let advice = Vec::from_iter(advice.split_whitespace()).join(" ");
@@ -296,18 +299,46 @@ fn a_second_run_with_fewer_copies_does_not_replace_a_better_result() {
     recover(&lagging, &[&other]).unwrap();
     for flags in [&[][..], &["--dry-run".as_ref()]] {
         let error = recover(&lagging, flags).unwrap_err();
-        assert!(error.contains("an earlier run has staged"), "{error}");
+        assert!(error.contains("an earlier run used"), "{error}");
     }
-    // The result counts when it is in a copy, and when the server has set it aside.
-    let [staged, unused] =
-        ["recovered", "unused-recovery-1"].map(|name| lagging.join("member/snap").join(name));
+    // The result counts when it is in a copy, and when the server has set it aside or accepted it.
+    let [staged, unused, accepted] = ["recovered", "unused-recovery-1", "recovering"]
+        .map(|name| lagging.join("member/snap").join(name));
     fs::rename(&staged, &unused).unwrap();
     for (own, copies) in [(&lagging, &[][..]), (&twin, &[&*lagging])] {
         let error = recover(own, copies).unwrap_err();
-        assert!(error.contains("an earlier run has staged"), "{error}");
+        assert!(error.contains("an earlier run used"), "{error}");
     }
-    fs::rename(&unused, &staged).unwrap();
+    fs::rename(&unused, &accepted).unwrap();
+    let error = recover(&twin, &[&lagging]).unwrap_err();
+    assert!(error.contains("an earlier run used"), "{error}");
     assert_eq!(keys(&cluster.restart(0)), ["early", "late"]);
+}
+
+#[test]
+fn a_result_stays_valid_when_the_member_learns_that_its_entries_are_committed() {
+    let cluster = cluster_with_lagging_member();
+    let members = [1, 2].map(|index| cluster.spawn(index));
+    eventually("put", || members[0].put("later", "").is_ok());
+    drop(members);
+    let [lagging, other] = [0, 1].map(|index| cluster.default_data_dir(index));
+    let (mut wal, mut replay) = open_wal(&lagging);
+    let next = wal.last_index() + 1;
+    let mut entries = open_wal(&other).1.entries;
+    entries.retain(|entry| entry.index == next);
+    replay.hard_state.term = replay.hard_state.term.max(entries[0].term);
+    wal.append(Some(&replay.hard_state), &entries).unwrap();
+    wal.close().unwrap();
+    recover(&lagging, &[&other]).unwrap();
+
+    // A restart next to one surviving peer has this effect, because a rejected vote carries the peer's commit index.
+    let (mut wal, mut replay) = open_wal(&lagging);
+    replay.hard_state.commit = next;
+    wal.append(Some(&replay.hard_state), &[]).unwrap();
+    wal.close().unwrap();
+    let error = recover(&lagging, &[]).unwrap_err();
+    assert!(error.contains("an earlier run used"), "{error}");
+    assert_eq!(keys(&cluster.restart(0)), ["early", "late", "later"]);
 }
 
 #[test]
@@ -323,9 +354,7 @@ fn a_second_run_prefers_a_later_term_to_a_longer_log() {
     let lagging = deposed.with_file_name("lagging");
     copy_dir(&deposed, &lagging);
     // The old leader has logged entries that it could not replicate.
-    let wal_dir = deposed.join("member/wal");
-    let (mut wal, replay) =
-        Wal::open(Arc::new(RealDisk), &wal_dir, None, WalOptions::default()).unwrap();
+    let (mut wal, replay) = open_wal(&deposed);
     let term = replay.hard_state.term;
     let tail = (1..=100).map(|offset| raftpb::entry(wal.last_index() + offset, term, ""));
     let tail = Vec::from_iter(tail);
@@ -336,7 +365,7 @@ fn a_second_run_prefers_a_later_term_to_a_longer_log() {
     recover(&lagging, &[&other]).unwrap();
     recover(&deposed, &[&other]).unwrap();
     let error = recover(&deposed, &[]).unwrap_err();
-    assert!(error.contains("an earlier run has staged"), "{error}");
+    assert!(error.contains("an earlier run used"), "{error}");
     assert_eq!(keys(&cluster.restart(leader)), ["early", "late"]);
 }
 

@@ -63,8 +63,8 @@ pub(crate) enum RecoverError {
     #[error("the server has already started to install a recovery; start it to complete that")]
     Unfinished,
     #[error(
-        "an earlier run has staged a recovery from a more recent copy in {}. Pass that copy too, or delete that \
-         directory to discard its writes. To use it instead, make sure that it is named `recovered`, and start its member", .0.display()
+        "an earlier run used a more recent copy, and its result is in {}. Pass the same copies as in that run, or use the \
+         result: rename it to `recovered` if it is named `unused-…`, and start its member. Deleting it discards its writes", .0.display()
     )]
     AlreadyStaged(PathBuf),
     #[error("member {0} was removed from the cluster, so run this command on a current member")]
