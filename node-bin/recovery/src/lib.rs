@@ -168,19 +168,15 @@ pub fn set_aside(snap_dir: &Path) -> io::Result<PathBuf> {
     RealDisk.sync_dir(snap_dir).map(|()| path(seconds))
 }
 
-/// Returns the result with the most recent data among those that have not been installed. Unless the server has accepted
-/// it, ignores a result if the WAL has changed since it was staged.
+/// Returns the staged or unused result with the most recent data. Ignores a result if the WAL has changed since it was
+/// staged.
 pub fn most_recent_result(snap_dir: &Path, wal_dir: &Path) -> Option<(PathBuf, Plan)> {
     let names = RealDisk.list(snap_dir).ok()?.into_iter();
-    let is_result = |name: &String| {
-        name == STAGED_DIR || name == ACCEPTED_DIR || name.starts_with(UNUSED_PREFIX)
-    };
-    let dirs = names.filter(is_result).map(|name| snap_dir.join(name));
+    let dirs = names.filter(|name| name == STAGED_DIR || name.starts_with(UNUSED_PREFIX));
+    let dirs = dirs.map(|name| snap_dir.join(name));
     let log_end = LazyCell::new(|| LogEnd::read(wal_dir).ok());
     dirs.filter_map(|dir| Some((dir.clone(), Plan::load(&dir).ok()?)))
-        .filter(|(dir, plan)| {
-            dir.ends_with(ACCEPTED_DIR) || log_end.as_ref() == Some(&plan.log_end)
-        })
+        .filter(|(_, plan)| log_end.as_ref() == Some(&plan.log_end))
         .max_by_key(|(dir, plan)| (plan.source_end, dir.ends_with(STAGED_DIR)))
 }
 

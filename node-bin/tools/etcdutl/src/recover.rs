@@ -60,11 +60,14 @@ pub(crate) enum RecoverError {
          the file that `etcdutl backup export --end` writes"
     )]
     Rewound,
-    #[error("the server has already started to install a recovery; start it to complete that")]
+    #[error(
+        "the member has already started to install a recovery; start it on its own files to complete that"
+    )]
     Unfinished,
     #[error(
         "an earlier run used a more recent copy, and its result is in {}. Pass the same copies as in that run, or use the \
-         result: rename it to `recovered` if it is named `unused-…`, and start its member. Deleting it discards its writes", .0.display()
+         result: on its member, rename it to `recovered` if it is named `unused-…`, and start that member. Deleting it \
+         discards its writes", .0.display()
     )]
     AlreadyStaged(PathBuf),
     #[error("member {0} was removed from the cluster, so run this command on a current member")]

@@ -7,7 +7,7 @@ use std::{
 
 use node_backup::{BackupError, History, Info, Target};
 use node_cli::progress;
-use node_recovery::{Plan, most_recent_result};
+use node_recovery::{ACCEPTED_DIR, Plan, most_recent_result};
 use raft_node::{
     disk::RealDisk,
     wal::{self, salvage::Defect},
@@ -88,6 +88,11 @@ impl Source {
         data_dir: &Path,
         wal_dir: Option<PathBuf>,
     ) -> Result<Source, RecoverError> {
+        let snap_dir = data_dir.join("member/snap");
+        // The other files are outdated, and the server may have moved some of them aside.
+        if snap_dir.join(ACCEPTED_DIR).exists() {
+            return Err(RecoverError::Unfinished);
+        }
         let evidence = Evidence::gather(data_dir, wal_dir.clone())?;
         let wal_dir = wal_dir.unwrap_or(data_dir.join("member/wal"));
         let log = &evidence.log;
@@ -108,7 +113,7 @@ impl Source {
             kind: Kind::Directory,
             lacks_log_end: log.segments == 0 || (has_defective_end && is_rejected_by_server()),
             cluster: evidence.log.owner.map(|owner| owner.cluster_id),
-            earlier_result: most_recent_result(&data_dir.join("member/snap"), &wal_dir),
+            earlier_result: most_recent_result(&snap_dir, &wal_dir),
             evidence,
         })
     }

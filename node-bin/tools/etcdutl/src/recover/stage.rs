@@ -40,8 +40,10 @@ impl<'s> Outcome<'s> {
     pub(super) fn new(ids: Metadata, choice: Choice<'s>) -> Result<Outcome<'s>, RecoverError> {
         // Repeating the command without one of the copies must not silently drop that copy's writes.
         let sources = choice.sources.iter();
-        let mut earlier = sources.filter_map(|source| source.earlier_result.as_ref());
-        if let Some((dir, _)) = earlier.find(|(_, plan)| plan.source_end > choice.position) {
+        let earlier = sources.filter_map(|source| source.earlier_result.as_ref());
+        if let Some((dir, plan)) = earlier.max_by_key(|(_, plan)| plan.source_end)
+            && plan.source_end > choice.position
+        {
             return Err(RecoverError::AlreadyStaged(dir.clone()));
         }
         let reader = choice.state.store.reader();

@@ -9,7 +9,7 @@ use std::{
 
 use kvstore::bolt::files::{rename, with_suffix};
 use node_cli::progress;
-use node_recovery::{ACCEPTED_DIR, Plan, STAGED_DIR};
+use node_recovery::{Plan, STAGED_DIR};
 use raft_node::disk::{Disk, RealDisk};
 
 use super::{RecoverError, write_error};
@@ -25,9 +25,6 @@ impl Workspace {
     /// A dry run writes nothing to the data directory.
     pub(super) fn create(data_dir: &Path, is_dry_run: bool) -> Result<Workspace, RecoverError> {
         let snap_dir = data_dir.join("member/snap");
-        if snap_dir.join(ACCEPTED_DIR).exists() {
-            return Err(RecoverError::Unfinished);
-        }
         let dir = if is_dry_run {
             env::temp_dir().join(format!("etcdutl-recover-{}", process::id()))
         } else {
