@@ -144,11 +144,11 @@ impl Series {
                 command_line: line,
             }) = self.result(name)
             else {
-                println!("{:<29} {name}", "not run");
+                println!("{:<39} {name}", "not run");
                 return Outcome::Skipped;
             };
             let tested = describe(commit, server_hash);
-            println!("{outcome:<9} {seconds:>5} s {tested:<11} {line}");
+            println!("{outcome:<9} {seconds:>5} s {tested:<21} {line}");
             outcome
         };
         outcome::summarize(&Vec::from_iter(names.iter().map(print_row)), "workflows")
