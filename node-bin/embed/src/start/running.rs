@@ -100,14 +100,12 @@ pub(super) async fn failure_or_removal(
         }
         error = member.transport.critical_error() => {
             tracing::warn!(%error, "a peer reports that this member was removed from the cluster");
-            let dropper = dropped_members::find_dropper(&member.peers, member.ids, member.reader.members());
+            let dropper = dropped_members::find_dropper(member);
             let (dropper, ()) = tokio::join!(dropper, member.node.finish_removal());
             let Some(dropper) = dropper else {
                 return ShutdownReason::Removed;
             };
-            let reason = dropped_members::reason(dropper);
-            let error = lost_data::fence_dropped(&member.config, member.id(), reason).await;
-            return ShutdownReason::Fatal(error.to_string());
+            return fence_dropped(member, dropped_members::reason(dropper)).await;
         }
     };
     let lost_error = if startup_state.is_restored {
@@ -116,6 +114,17 @@ pub(super) async fn failure_or_removal(
         lost_data::fence(&member.config, member.id(), loss_reason).await
     };
     ShutdownReason::Fatal(lost_error.to_string())
+}
+
+/// Fences the member if a separately recovered one is running. It must not serve clients before this has returned.
+pub(super) async fn fence_if_rival_runs(member: &RunningMember) -> Option<ShutdownReason> {
+    let rival = dropped_members::find_rival(member).await?;
+    Some(fence_dropped(member, dropped_members::reason(rival)).await)
+}
+
+async fn fence_dropped(member: &RunningMember, reason: String) -> ShutdownReason {
+    let error = lost_data::fence_dropped(&member.config, member.id(), reason).await;
+    ShutdownReason::Fatal(error.to_string())
 }
 
 impl Running {

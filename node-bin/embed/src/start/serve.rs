@@ -21,7 +21,7 @@ use super::{
     extensions::Extensions,
     ports::Ports,
     raft::Raft,
-    running::{Running, StartupState, failure_or_removal, report_shutdown},
+    running::{Running, StartupState, failure_or_removal, fence_if_rival_runs, report_shutdown},
     settings,
 };
 
@@ -168,8 +168,11 @@ impl Running {
     fn serve_clients(&self, listeners: Vec<ClientListener>, http_only: Vec<ClientListener>) {
         let server = self.clients.clone().serve_clients(listeners, http_only);
         let shutdown_reason = self.shutdown_reason.clone();
+        let member = self.member.clone();
         self.clients.tasks.spawn(async move {
-            if let Err(error) = server.await {
+            if let Some(reason) = fence_if_rival_runs(&member).await {
+                report_shutdown(&shutdown_reason, reason);
+            } else if let Err(error) = server.await {
                 report_shutdown(&shutdown_reason, ShutdownReason::Fatal(error.to_string()));
             }
         });

@@ -289,6 +289,21 @@ impl PeerResponses {
             .any(|state| state.has_removed_asker)
     }
 
+    /// Like [`confirms_removal`](Self::confirms_removal), for a running member. If it and a starting one have removed each
+    /// other in separate recoveries, the starting one gives way.
+    pub(super) fn ends_membership(
+        &self,
+        cluster: ClusterId,
+        is_admitted: bool,
+        is_removed: impl Fn(MemberId) -> bool,
+    ) -> bool {
+        let gives_way = |state: &MemberState| {
+            is_admitted && !state.is_admitted && is_removed(MemberId(state.id))
+        };
+        self.running_in(cluster)
+            .any(|state| state.has_removed_asker && !gives_way(state))
+    }
+
     /// Fails if a member has removed the requester with `--force-new-cluster`.
     pub(super) fn check_not_dropped(&self, cluster: ClusterId) -> Result<(), HealError> {
         let forced_member = self
@@ -401,5 +416,34 @@ mod etcd_format {
     ) -> Result<Vec<Member>, D::Error> {
         let text = Value::deserialize(deserializer)?.to_string();
         json::parse_members(text.as_bytes()).map_err(de::Error::custom)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_serving_member_ignores_only_a_starting_one_that_it_has_removed_itself() {
+        for bits in 0..8 {
+            let [is_admitted, is_peer_admitted, is_mutual] = [1, 2, 4].map(|bit| bits & bit != 0);
+            let state = MemberState {
+                cluster: 1,
+                is_admitted: is_peer_admitted,
+                has_removed_asker: true,
+                ..MemberState::default()
+            };
+            let report = Report {
+                name: "peer".into(),
+                urls: Vec::new(),
+                list: None,
+                state: State::Running(state),
+            };
+            let responses = PeerResponses([("url".into(), Response::Report(report))].into());
+            assert_eq!(
+                responses.ends_membership(ClusterId(1), is_admitted, |_| is_mutual),
+                (is_admitted, is_peer_admitted, is_mutual) != (true, false, true)
+            );
+        }
     }
 }

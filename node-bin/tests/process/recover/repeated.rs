@@ -1,0 +1,166 @@
+//! Tests of an operator who runs `recover` more than once, with other copies or on another member.
+
+use std::{fs, path::Path, sync::Arc};
+
+use raft_node::{
+    disk::RealDisk,
+    wal::{Replay, Wal, WalOptions},
+};
+use testkit::raftpb;
+
+use super::{cluster_with_lagging_member, copy_dir, keys, recover};
+use crate::{
+    cluster::Cluster,
+    member::{SERVING, eventually, startup_error},
+};
+
+fn open_wal(data_dir: &Path) -> (Wal, Replay) {
+    let dir = data_dir.join("member/wal");
+    Wal::open(Arc::new(RealDisk), &dir, None, WalOptions::default()).unwrap()
+}
+
+#[test]
+fn a_second_run_with_fewer_copies_does_not_replace_a_better_result() {
+    let cluster = cluster_with_lagging_member();
+    let [lagging, other] = [0, 1].map(|index| cluster.default_data_dir(index));
+    let twin = lagging.with_file_name("twin");
+    copy_dir(&lagging, &twin);
+    recover(&lagging, &[]).unwrap();
+    recover(&lagging, &[&other]).unwrap();
+    recover(&lagging, &[&other]).unwrap();
+    for flags in [&[][..], &["--dry-run".as_ref()]] {
+        let error = recover(&lagging, flags).unwrap_err();
+        assert!(error.contains("an earlier run used"), "{error}");
+    }
+    // The result counts when it is in a copy, and when the server has set it aside or accepted it.
+    let [staged, unused, accepted] = ["recovered", "unused-recovery-1", "recovering"]
+        .map(|name| lagging.join("member/snap").join(name));
+    fs::rename(&staged, &unused).unwrap();
+    for (own, copies) in [(&lagging, &[][..]), (&twin, &[&*lagging])] {
+        let error = recover(own, copies).unwrap_err();
+        assert!(error.contains("an earlier run used"), "{error}");
+    }
+    fs::rename(&unused, &accepted).unwrap();
+    for (own, copy) in [(&lagging, &twin), (&twin, &lagging)] {
+        let error = recover(own, &[copy]).unwrap_err();
+        assert!(error.contains("already started to install"), "{error}");
+    }
+    assert_eq!(keys(&cluster.restart(0)), ["early", "late"]);
+}
+
+#[test]
+fn a_result_stays_valid_when_the_member_learns_that_its_entries_are_committed() {
+    let cluster = cluster_with_lagging_member();
+    let members = [1, 2].map(|index| cluster.spawn(index));
+    eventually("put", || members[0].put("later", "").is_ok());
+    drop(members);
+    let [lagging, other] = [0, 1].map(|index| cluster.default_data_dir(index));
+    let (mut wal, mut replay) = open_wal(&lagging);
+    let next = wal.last_index() + 1;
+    let mut entries = open_wal(&other).1.entries;
+    entries.retain(|entry| entry.index == next);
+    replay.hard_state.term = replay.hard_state.term.max(entries[0].term);
+    wal.append(Some(&replay.hard_state), &entries).unwrap();
+    wal.close().unwrap();
+    recover(&lagging, &[&other]).unwrap();
+
+    // A restart next to one surviving peer has this effect, because a rejected vote carries the peer's commit index.
+    let (mut wal, mut replay) = open_wal(&lagging);
+    replay.hard_state.commit = next;
+    wal.append(Some(&replay.hard_state), &[]).unwrap();
+    wal.close().unwrap();
+    let error = recover(&lagging, &[]).unwrap_err();
+    assert!(error.contains("an earlier run used"), "{error}");
+    assert_eq!(keys(&cluster.restart(0)), ["early", "late", "later"]);
+}
+
+#[test]
+fn a_second_run_prefers_a_later_term_to_a_longer_log() {
+    let cluster = Cluster::new(3, &[]);
+    let mut members = cluster.start_leader_first();
+    let [leader, follower] = [0, 1].map(|place| cluster.position(members[place].ports));
+    members[0].put("early", "").unwrap();
+    drop(members.remove(0));
+    eventually("put", || members[0].put("late", "").is_ok());
+    drop(members);
+    let [deposed, other] = [leader, follower].map(|index| cluster.default_data_dir(index));
+    let lagging = deposed.with_file_name("lagging");
+    copy_dir(&deposed, &lagging);
+    // The old leader has logged entries that it could not replicate.
+    let (mut wal, replay) = open_wal(&deposed);
+    let term = replay.hard_state.term;
+    let tail = (1..=100).map(|offset| raftpb::entry(wal.last_index() + offset, term, ""));
+    let tail = Vec::from_iter(tail);
+    wal.append(None, &tail).unwrap();
+    wal.close().unwrap();
+
+    recover(&lagging, &[&deposed]).unwrap();
+    recover(&lagging, &[&other]).unwrap();
+    recover(&deposed, &[&other]).unwrap();
+    let error = recover(&deposed, &[]).unwrap_err();
+    assert!(error.contains("an earlier run used"), "{error}");
+    assert_eq!(keys(&cluster.restart(leader)), ["early", "late"]);
+}
+
+#[test]
+fn the_refusal_names_the_most_recent_of_several_results() {
+    let cluster = cluster_with_lagging_member();
+    let [lagging, other] = [0, 1].map(|index| cluster.default_data_dir(index));
+    let twin = lagging.with_file_name("twin");
+    copy_dir(&lagging, &twin);
+    recover(&lagging, &[&other]).unwrap();
+    let members = [1, 2].map(|index| cluster.spawn(index));
+    eventually("put", || members[0].put("later", "").is_ok());
+    drop(members);
+    recover(&twin, &[&other]).unwrap();
+    for (own, copy) in [(&lagging, &twin), (&twin, &lagging)] {
+        let error = recover(own, &[copy]).unwrap_err();
+        assert!(error.contains("twin/member/snap/recovered"), "{error}");
+    }
+}
+
+/// Returns a stopped cluster in which `n0` and `n1` have each been recovered, and then got a key with their name.
+fn cluster_recovered_twice() -> Cluster {
+    let cluster = Cluster::new(3, &[]);
+    drop(cluster.start());
+    for index in [0, 1] {
+        recover(&cluster.default_data_dir(index), &[]).unwrap();
+        cluster
+            .restart(index)
+            .put(&format!("n{index}"), "")
+            .unwrap();
+    }
+    cluster
+}
+
+#[test]
+fn a_recovered_member_does_not_start_next_to_one_that_was_recovered_separately() {
+    let cluster = cluster_recovered_twice();
+    let running = cluster.restart(1);
+    let error = startup_error(cluster.command(0));
+    assert!(error.contains("has removed this member"), "{error}");
+    assert_eq!(keys(&running), ["n1"]);
+    drop(running);
+    let error = startup_error(cluster.command(0));
+    assert!(error.contains("has removed this member"), "{error}");
+    assert_eq!(keys(&cluster.restart(1)), ["n1"]);
+
+    // The operator can still decide for the other one.
+    recover(&cluster.default_data_dir(0), &[]).unwrap();
+    assert_eq!(keys(&cluster.restart(0)), ["n0"]);
+}
+
+#[test]
+fn separately_recovered_members_that_start_together_do_not_both_serve() {
+    let cluster = cluster_recovered_twice();
+    let mut members = [0, 1].map(|index| cluster.spawn(index));
+    eventually("one exits", || {
+        members.iter_mut().any(|member| !member.is_running())
+    });
+    let stopped = usize::from(members[0].is_running());
+    let log = format!("{:?}", members[stopped].wait_for_exit().0);
+    assert!(
+        log.contains("has removed this member") && !log.contains(SERVING),
+        "{log}"
+    );
+}
