@@ -393,3 +393,22 @@ fn a_recovered_member_adds_the_others_once_their_directories_are_set_aside() {
     wait_for_key(&n0, "key");
     assert_eq!(ids(&n2), old_ids);
 }
+
+#[test]
+fn the_later_of_two_recoveries_continues_whichever_starts_first() {
+    for [first, second] in [[0, 1], [1, 0]] {
+        let machines = Machines::with_members(&[0, 1, 2]);
+        drop(machines.start([0, 1, 2]));
+        for (index, name) in ["n0", "n1"].into_iter().enumerate() {
+            let dir = machines.path(name);
+            tool_output(&["etcdutl", "recover", "--data-dir", dir.to_str().unwrap()]);
+            put_key(&machines.start([index])[0], name);
+        }
+        let [serving] = machines.start([first]);
+        let mut members = [serving, machines.spawn(second)];
+        members.swap(0, first);
+        let log = format!("{:?}", members[0].wait_for_exit().0);
+        assert!(log.contains("has removed this member with"), "{log}");
+        wait_for_key(&members[1], "n1");
+    }
+}

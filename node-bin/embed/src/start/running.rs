@@ -1,6 +1,6 @@
 //! A running member, and the conditions under which it terminates on its own.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use node_api::{client_urls::ClientUrls, local_client::LocalClient};
 use node_member_core::{
@@ -11,9 +11,15 @@ use node_member_core::{
 use node_telemetry::metrics::Metrics;
 use node_upkeep::{bootstrap_guard, tasks::ShutdownReason};
 use raft_node::{FatalError, MemberId};
-use tokio::sync::{mpsc, watch};
+use tokio::{
+    sync::{mpsc, watch},
+    time::sleep,
+};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_http::net::Accepted;
+
+/// How often a recovered sole voter looks for a separately recovered member.
+const RIVAL_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What a member's files showed when it started.
 #[derive(Clone, Copy)]
@@ -98,6 +104,7 @@ pub(super) async fn failure_or_removal(
         old_id = old_member_detected, if startup_state.bootstrapped_alone => {
             format!("this member has lost data: {cause}, but member {old_id} of its cluster is running")
         }
+        Some(reason) = watch_for_rival(member) => return reason,
         error = member.transport.critical_error() => {
             tracing::warn!(%error, "a peer reports that this member was removed from the cluster");
             let dropper = dropped_members::find_dropper(member);
@@ -116,10 +123,27 @@ pub(super) async fn failure_or_removal(
     ShutdownReason::Fatal(lost_error.to_string())
 }
 
-/// Fences the member if a separately recovered one is running. It must not serve clients before this has returned.
-pub(super) async fn fence_if_rival_runs(member: &RunningMember) -> Option<ShutdownReason> {
-    let rival = dropped_members::find_rival(member).await?;
-    Some(fence_dropped(member, dropped_members::reason(rival)).await)
+/// Fences the member if a separately recovered one that outranks it answers at one of these URLs.
+pub(super) async fn fence_if_outranked(
+    member: &RunningMember,
+    urls: &[String],
+) -> Option<ShutdownReason> {
+    let url = dropped_members::find_rival(member, urls).await?;
+    Some(fence_dropped(member, dropped_members::reason(format!("at {url}"))).await)
+}
+
+/// Repeats [`fence_if_outranked`], because the other member may start, or become reachable, later.
+async fn watch_for_rival(member: &RunningMember) -> Option<ShutdownReason> {
+    let urls = dropped_members::rival_urls(&member.config, member.id()).await;
+    if urls.is_empty() {
+        return None;
+    }
+    loop {
+        sleep(RIVAL_POLL_INTERVAL).await;
+        if let Some(reason) = fence_if_outranked(member, &urls).await {
+            return Some(reason);
+        }
+    }
 }
 
 async fn fence_dropped(member: &RunningMember, reason: String) -> ShutdownReason {

@@ -90,6 +90,8 @@ pub(super) struct MemberState {
     pub has_removed_asker: bool,
     /// Whether it has done so with `--force-new-cluster`.
     pub has_dropped_asker: bool,
+    /// See [`dropped_members::rank`].
+    pub rank: Option<u64>,
     #[serde(with = "etcd_format")]
     pub members: Vec<Member>,
     /// Whether it is the leader, and a quorum has confirmed that `members` is current.
@@ -163,6 +165,7 @@ impl Report {
                 && !members.iter().any(has_started),
             has_removed_asker: has_removed_requester,
             has_dropped_asker: has_dropped_requester,
+            rank: Some(dropped_members::rank(member)),
             is_confirmed_leader: !progress.is_empty() && member.node.status().term == status.term,
             unheard: unacknowledged.map(|(id, _)| id.0).collect(),
             database_bytes: member.reader.size(),
@@ -250,6 +253,19 @@ impl PeerResponses {
         peer_responses
             .query(&member.peers, urls, member.id(), request_timeout)
             .await;
+        // A separately recovered member with a lower rank is about to fence itself, so nothing that it reports counts.
+        let is_outranked = |peer: &MemberState| {
+            peer.has_removed_asker
+                && member.reader.is_removed(MemberId(peer.id))
+                && peer
+                    .rank
+                    .is_some_and(|rank| rank < dropped_members::rank(member))
+        };
+        for response in peer_responses.0.values_mut() {
+            if response.running().is_some_and(is_outranked) {
+                *response = Response::Unreachable("it belongs to an abandoned recovery".into());
+            }
+        }
         peer_responses
     }
 
@@ -287,21 +303,6 @@ impl PeerResponses {
     pub(super) fn confirms_removal(&self, cluster: ClusterId) -> bool {
         self.running_in(cluster)
             .any(|state| state.has_removed_asker)
-    }
-
-    /// Like [`confirms_removal`](Self::confirms_removal), for a running member. If it and a starting one have removed each
-    /// other in separate recoveries, the starting one gives way.
-    pub(super) fn ends_membership(
-        &self,
-        cluster: ClusterId,
-        is_admitted: bool,
-        is_removed: impl Fn(MemberId) -> bool,
-    ) -> bool {
-        let gives_way = |state: &MemberState| {
-            is_admitted && !state.is_admitted && is_removed(MemberId(state.id))
-        };
-        self.running_in(cluster)
-            .any(|state| state.has_removed_asker && !gives_way(state))
     }
 
     /// Fails if a member has removed the requester with `--force-new-cluster`.
@@ -416,34 +417,5 @@ mod etcd_format {
     ) -> Result<Vec<Member>, D::Error> {
         let text = Value::deserialize(deserializer)?.to_string();
         json::parse_members(text.as_bytes()).map_err(de::Error::custom)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_serving_member_ignores_only_a_starting_one_that_it_has_removed_itself() {
-        for bits in 0..8 {
-            let [is_admitted, is_peer_admitted, is_mutual] = [1, 2, 4].map(|bit| bits & bit != 0);
-            let state = MemberState {
-                cluster: 1,
-                is_admitted: is_peer_admitted,
-                has_removed_asker: true,
-                ..MemberState::default()
-            };
-            let report = Report {
-                name: "peer".into(),
-                urls: Vec::new(),
-                list: None,
-                state: State::Running(state),
-            };
-            let responses = PeerResponses([("url".into(), Response::Report(report))].into());
-            assert_eq!(
-                responses.ends_membership(ClusterId(1), is_admitted, |_| is_mutual),
-                (is_admitted, is_peer_admitted, is_mutual) != (true, false, true)
-            );
-        }
     }
 }

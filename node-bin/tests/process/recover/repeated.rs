@@ -11,7 +11,7 @@ use testkit::raftpb;
 use super::{cluster_with_lagging_member, copy_dir, keys, recover};
 use crate::{
     cluster::Cluster,
-    member::{SERVING, eventually, startup_error},
+    member::{MemberProcess, Ports, SERVING, command, eventually, url},
 };
 
 fn open_wal(data_dir: &Path) -> (Wal, Replay) {
@@ -133,34 +133,72 @@ fn cluster_recovered_twice() -> Cluster {
     cluster
 }
 
-#[test]
-fn a_recovered_member_does_not_start_next_to_one_that_was_recovered_separately() {
-    let cluster = cluster_recovered_twice();
-    let running = cluster.restart(1);
-    let error = startup_error(cluster.command(0));
-    assert!(error.contains("has removed this member"), "{error}");
-    assert_eq!(keys(&running), ["n1"]);
-    drop(running);
-    let error = startup_error(cluster.command(0));
-    assert!(error.contains("has removed this member"), "{error}");
-    assert_eq!(keys(&cluster.restart(1)), ["n1"]);
-
-    // The operator can still decide for the other one.
-    recover(&cluster.default_data_dir(0), &[]).unwrap();
-    assert_eq!(keys(&cluster.restart(0)), ["n0"]);
+fn expect_fenced(mut member: MemberProcess) -> String {
+    let log = format!("{:?}", member.wait_for_exit().0);
+    assert!(log.contains("has removed this member with"), "{log}");
+    log
 }
 
 #[test]
-fn separately_recovered_members_that_start_together_do_not_both_serve() {
+fn the_later_of_two_recoveries_continues() {
     let cluster = cluster_recovered_twice();
-    let mut members = [0, 1].map(|index| cluster.spawn(index));
-    eventually("one exits", || {
-        members.iter_mut().any(|member| !member.is_running())
-    });
-    let stopped = usize::from(members[0].is_running());
-    let log = format!("{:?}", members[stopped].wait_for_exit().0);
-    assert!(
-        log.contains("has removed this member") && !log.contains(SERVING),
-        "{log}"
+    let earlier = cluster.default_data_dir(0);
+    let saved = earlier.with_file_name("saved");
+    copy_dir(&earlier, &saved);
+    let reset = || {
+        fs::remove_dir_all(&earlier).unwrap();
+        copy_dir(&saved, &earlier);
+    };
+    for order in [[0, 1], [1, 0]] {
+        for is_simultaneous in [false, true] {
+            reset();
+            let first = if is_simultaneous {
+                cluster.spawn(order[0])
+            } else {
+                cluster.restart(order[0])
+            };
+            let mut members = [first, cluster.spawn(order[1])];
+            members.swap(0, order[0]);
+            let [abandoned, later] = members;
+            let log = expect_fenced(abandoned);
+            assert!(
+                is_simultaneous || order[0] == 0 || !log.contains(SERVING),
+                "{log}"
+            );
+            assert_eq!(keys(&later), ["n1"]);
+        }
+    }
+    expect_fenced(cluster.spawn(0));
+
+    // The operator can still decide for the other one.
+    recover(&earlier, &[]).unwrap();
+    let chosen = cluster.restart(0);
+    expect_fenced(cluster.spawn(1));
+    assert_eq!(keys(&chosen), ["n0"]);
+}
+
+#[test]
+fn a_rebuilt_cluster_outranks_a_later_recovery() {
+    let cluster = cluster_recovered_twice();
+    let rebuilt = cluster.restart(0);
+    let dir = cluster.default_data_dir(0).with_file_name("added");
+    let ports = Ports::free();
+    rebuilt.etcdctl(&format!("member add added --peer-urls={}", url(ports.peer)));
+    let mut command = command("added", &dir, ports);
+    let peers = format!(
+        "n0={},added={}",
+        url(cluster.ports[0].peer),
+        url(ports.peer)
     );
+    command.args([
+        "--initial-cluster-state=existing",
+        "--initial-cluster",
+        &peers,
+    ]);
+    let added = MemberProcess::start(command, ports);
+    drop(rebuilt);
+    let abandoned = cluster.restart(1);
+    let _rebuilt = cluster.restart(0);
+    expect_fenced(abandoned);
+    assert_eq!(keys(&added), ["n0"]);
 }

@@ -61,7 +61,8 @@ pub(crate) enum RecoverError {
     )]
     Rewound,
     #[error(
-        "the member has already started to install a recovery; start it on its own files to complete that"
+        "the member has already started to install a recovery. Start it to complete that, on this directory if its \
+         machine is gone. Leaving the directory out may lose writes"
     )]
     Unfinished,
     #[error(

@@ -3,14 +3,14 @@
 //! No quorum has agreed to such a removal. The dropped members may hold writes that the new cluster is missing, and a
 //! majority of them could revive the old cluster. A member that learns that it was dropped therefore fences itself.
 //!
-//! Two members that were recovered at different times have dropped each other, and exchange no Raft messages. Each one
-//! therefore asks at every start, after it has opened its peer port and before it serves clients. If they can reach each
-//! other, at least the one that starts later is fenced.
+//! Two members that were recovered at different times have dropped each other, and exchange no Raft messages. They compare
+//! their [`rank`] instead. Invariant: the one with the higher rank is not fenced.
 
 use std::{fmt::Display, io};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use http::StatusCode;
+use kvstore::membership::Member;
 use node_config::{Config, cluster::InitialCluster};
 use raft_node::disk::RealDisk;
 use raft_node_runtime::marker::{Marker, MarkerKind};
@@ -42,6 +42,17 @@ pub async fn has_dropped(config: &Config, id: MemberId) -> bool {
     !matches!(exists, Ok(Ok(false)))
 }
 
+/// Decides which of two members that have dropped each other continues. One that has other voters again is in use.
+/// Otherwise, the later recovery is the operator's last decision, and it has the higher term.
+pub fn rank(member: &RunningMember) -> u64 {
+    let is_other_voter = |other: &Member| other.id != member.id() && !other.is_learner;
+    if member.reader.members().iter().any(is_other_voter) {
+        u64::MAX
+    } else {
+        member.node.last_term()
+    }
+}
+
 /// Asks the peers of a member that appears to have been removed, and returns the one that has dropped it, if any.
 pub async fn find_dropper(member: &RunningMember) -> Option<MemberId> {
     let mut peers = member.reader.members();
@@ -49,39 +60,51 @@ pub async fn find_dropper(member: &RunningMember) -> Option<MemberId> {
     let urls = peers
         .into_iter()
         .flat_map(|peer| peer.peer_urls.into_iter().map(move |url| (peer.id, url)));
-    ask(member, urls.collect()).await
+    ask(member, urls.collect(), 0).await
 }
 
-/// Describes a running member that has dropped this one, if this one is the only voter after it has dropped others.
-/// Their URLs are no longer stored, so they come from `--initial-cluster`. A members file has its own check.
-pub async fn find_rival(member: &RunningMember) -> Option<String> {
-    let config = &member.config;
-    let members = member.reader.members();
-    let has_other_voters = members
-        .iter()
-        .any(|other| other.id != member.id() && !other.is_learner);
-    let urls = InitialCluster::parse(&config.initial_cluster)
-        .ok()?
-        .remote_urls(&config.name);
-    if has_other_voters || urls.is_empty() || config.has_members_file() {
-        return None;
+/// Returns the URLs at which a member that this one has dropped may have been recovered too. They are no longer stored, so
+/// they come from `--initial-cluster`. A members file has its own check.
+pub async fn rival_urls(config: &Config, id: MemberId) -> Vec<String> {
+    let cluster = InitialCluster::parse(&config.initial_cluster);
+    let urls = cluster.map_or_default(|cluster| cluster.remote_urls(&config.name));
+    if urls.is_empty() || config.has_members_file() {
+        return Vec::new();
     }
-    let marker = marker(config, member.id());
+    let marker = marker(config, id);
     let dropped = tokio::task::spawn_blocking(move || marker.siblings()).await;
-    if dropped.ok()?.is_empty() {
-        return None;
+    if dropped.is_ok_and(|markers| !markers.is_empty()) {
+        urls
+    } else {
+        Vec::new()
     }
-    let urls = urls.into_iter().map(|url| (format!("at {url}"), url));
-    ask(member, urls.collect()).await
 }
 
-/// Asks each URL whether it has dropped this member, and returns the label of the first one that has.
-async fn ask<Label>(member: &RunningMember, urls: Vec<(Label, String)>) -> Option<Label> {
+/// If this member is the only voter, returns the URL of one that has dropped it and whose rank is at least as high.
+pub async fn find_rival<'u>(member: &RunningMember, urls: &'u [String]) -> Option<&'u str> {
+    let rank = Some(rank(member)).filter(|rank| *rank < u64::MAX)?;
+    ask(
+        member,
+        urls.iter().map(|url| (url.as_str(), url.clone())).collect(),
+        rank,
+    )
+    .await
+}
+
+/// Returns the label of the first URL that has dropped this member, and whose rank is not below `min_rank`.
+async fn ask<Label>(
+    member: &RunningMember,
+    urls: Vec<(Label, String)>,
+    min_rank: u64,
+) -> Option<Label> {
     let ask = async |(label, url): (Label, String)| {
         let url = format!("{url}{DROPPED_PATH}{}", member.id());
         let response = member.peers.get(&url, BOOTSTRAP_TIMEOUT).await.ok()?;
         let cluster = response.headers().get(CLUSTER_ID)?;
-        (response.status() == StatusCode::OK && *cluster == member.ids.cluster_id.to_string())
+        let rank = serde_json::from_slice(response.body()).unwrap_or(u64::MAX);
+        (response.status() == StatusCode::OK
+            && *cluster == member.ids.cluster_id.to_string()
+            && rank >= min_rank)
             .then_some(label)
     };
     let mut replies = FuturesUnordered::from_iter(urls.into_iter().map(ask));

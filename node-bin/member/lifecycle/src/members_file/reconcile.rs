@@ -100,9 +100,7 @@ impl<'a> Reconciler<'a> {
                 peer_responses =
                     PeerResponses::query_from_member(member, list.as_deref().ok()).await;
             }
-            let is_admitted = gate.blocked_reason().is_none();
-            let is_removed = |id| member.reader.is_removed(id);
-            if peer_responses.ends_membership(member.ids.cluster_id, is_admitted, is_removed) {
+            if peer_responses.confirms_removal(member.ids.cluster_id) {
                 return;
             }
             if !is_leader {
