@@ -59,10 +59,10 @@ impl<'d> Marker<'d> {
         &self.path
     }
 
-    /// Writes the marker durably. The text is only informational, for the operator.
+    /// Writes the marker durably. The text may be missing after a crash or on a full disk.
     pub fn write(&self, text: &str) -> io::Result<()> {
         let file = self.disk.create(&self.path)?;
-        // Sync the directory even if the write fails. Only the file's existence matters, and an empty file may still
+        // Sync the directory even if the write fails. The verdict is the file's existence, and an empty file may still
         // fit on a full disk.
         let write_result = file
             .write_at(text.as_bytes(), 0)
@@ -89,6 +89,17 @@ impl<'d> Marker<'d> {
     /// Removes the marker. The caller syncs the directory.
     pub fn remove(&self) -> io::Result<()> {
         self.disk.remove(&self.path)
+    }
+
+    /// Returns the texts of the [`siblings`](Self::siblings) that can be read.
+    pub fn read_siblings(&self) -> Vec<String> {
+        let sibling = |path| Marker {
+            disk: self.disk,
+            dir: self.dir.clone(),
+            path,
+        };
+        let texts = self.siblings().into_iter().map(|path| sibling(path).read());
+        texts.flatten().flatten().collect()
     }
 
     /// Returns the paths of the other members' markers of the same kind.

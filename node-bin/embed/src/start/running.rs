@@ -18,7 +18,7 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use transport_http::net::Accepted;
 
-/// How often a recovered sole voter looks for a separately recovered member.
+/// How often a recovered sole member looks for a separately recovered member.
 const RIVAL_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What a member's files showed when it started.

@@ -90,7 +90,7 @@ pub(super) struct MemberState {
     pub has_removed_asker: bool,
     /// Whether it has done so with `--force-new-cluster`.
     pub has_dropped_asker: bool,
-    /// See [`dropped_members::rank`].
+    /// Its [`dropped_members::rank`], if it has dropped the member that asked.
     pub rank: Option<u64>,
     #[serde(with = "etcd_format")]
     pub members: Vec<Member>,
@@ -144,6 +144,11 @@ impl Report {
         let has_removed_requester = member.reader.is_removed(requester);
         let has_dropped_requester =
             has_removed_requester && dropped_members::has_dropped(config, requester).await;
+        let rank = if has_dropped_requester {
+            Some(dropped_members::rank(member).await)
+        } else {
+            None
+        };
         let members = member.reader.members();
         let local = members.iter().filter(|local| local.id == member.id());
         let mut urls = url::strings(&config.advertise_peer_urls);
@@ -165,7 +170,7 @@ impl Report {
                 && !members.iter().any(has_started),
             has_removed_asker: has_removed_requester,
             has_dropped_asker: has_dropped_requester,
-            rank: Some(dropped_members::rank(member)),
+            rank,
             is_confirmed_leader: !progress.is_empty() && member.node.status().term == status.term,
             unheard: unacknowledged.map(|(id, _)| id.0).collect(),
             database_bytes: member.reader.size(),
@@ -254,15 +259,15 @@ impl PeerResponses {
             .query(&member.peers, urls, member.id(), request_timeout)
             .await;
         // A separately recovered member with a lower rank is about to fence itself, so nothing that it reports counts.
-        let is_outranked = |peer: &MemberState| {
-            peer.has_removed_asker
-                && member.reader.is_removed(MemberId(peer.id))
-                && peer
-                    .rank
-                    .is_some_and(|rank| rank < dropped_members::rank(member))
-        };
         for response in peer_responses.0.values_mut() {
-            if response.running().is_some_and(is_outranked) {
+            if let Some(&MemberState {
+                id,
+                rank: Some(rank),
+                ..
+            }) = response.running()
+                && member.reader.is_removed(MemberId(id))
+                && rank < dropped_members::rank(member).await
+            {
                 *response = Response::Unreachable("it belongs to an abandoned recovery".into());
             }
         }

@@ -178,6 +178,28 @@ fn the_later_of_two_recoveries_continues() {
 }
 
 #[test]
+fn a_later_forced_start_outranks_a_recovery_and_a_member_that_restarts_often() {
+    let cluster = Cluster::new(3, &[]);
+    drop(cluster.start());
+    recover(&cluster.default_data_dir(0), &[]).unwrap();
+    drop(cluster.restart(0));
+    for index in [1, 2] {
+        let mut forced = cluster.command(index);
+        forced.arg("--force-new-cluster");
+        let member = MemberProcess::start(forced, cluster.ports[index]);
+        member.put(&format!("n{index}"), "").unwrap();
+    }
+    for _ in 0..3 {
+        drop(cluster.restart(1));
+    }
+    let latest = cluster.restart(2);
+    for index in [0, 1] {
+        assert!(!expect_fenced(cluster.spawn(index)).contains(SERVING));
+    }
+    assert_eq!(keys(&latest), ["n2"]);
+}
+
+#[test]
 fn a_rebuilt_cluster_outranks_a_later_recovery() {
     let cluster = cluster_recovered_twice();
     let rebuilt = cluster.restart(0);

@@ -3,14 +3,14 @@
 //! No quorum has agreed to such a removal. The dropped members may hold writes that the new cluster is missing, and a
 //! majority of them could revive the old cluster. A member that learns that it was dropped therefore fences itself.
 //!
-//! Two members that were recovered at different times have dropped each other, and exchange no Raft messages. They compare
+//! Two members that were recovered or forced at different times have dropped each other, and exchange no Raft messages. They compare
 //! their [`rank`] instead. Invariant: the one with the higher rank is not fenced.
 
 use std::{fmt::Display, io};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use http::StatusCode;
-use kvstore::membership::Member;
+use kvstore::offline::Epoch;
 use node_config::{Config, cluster::InitialCluster};
 use raft_node::disk::RealDisk;
 use raft_node_runtime::marker::{Marker, MarkerKind};
@@ -31,8 +31,10 @@ fn marker(config: &Config, id: MemberId) -> Marker<'static> {
 
 /// Writes a marker for each of these members. This function blocks.
 pub fn record(config: &Config, ids: impl IntoIterator<Item = MemberId>) -> io::Result<()> {
-    let text = "--force-new-cluster has removed this member.\n";
-    (ids.into_iter()).try_for_each(|id| marker(config, id).write(text))
+    // Unlike a recovery, a forced start does not record its time in the term.
+    let now = node_go::clock::unix_time().as_secs();
+    let text = format!("--force-new-cluster has removed this member at Unix time {now}\n");
+    (ids.into_iter()).try_for_each(|id| marker(config, id).write(&text))
 }
 
 /// Whether this member has dropped `id`. A marker that cannot be examined counts as present.
@@ -42,15 +44,21 @@ pub async fn has_dropped(config: &Config, id: MemberId) -> bool {
     !matches!(exists, Ok(Ok(false)))
 }
 
-/// Decides which of two members that have dropped each other continues. One that has other voters again is in use.
-/// Otherwise, the later recovery is the operator's last decision, and it has the higher term.
-pub fn rank(member: &RunningMember) -> u64 {
-    let is_other_voter = |other: &Member| other.id != member.id() && !other.is_learner;
-    if member.reader.members().iter().any(is_other_voter) {
-        u64::MAX
-    } else {
-        member.node.last_term()
+/// Decides which of two members that have dropped each other continues. One that has added a member is in use. Otherwise, the
+/// later takeover is the operator's last decision, so the rank is its Unix time.
+pub async fn rank(member: &RunningMember) -> u64 {
+    if member.reader.members().len() > 1 {
+        return u64::MAX;
     }
+    let recovered_at = Epoch::of_term(member.node.last_term()).unix_seconds();
+    let marker = marker(&member.config, member.id());
+    let texts = tokio::task::spawn_blocking(move || marker.read_siblings()).await;
+    let forced_at = |text: &String| text.split_whitespace().next_back()?.parse().ok();
+    texts
+        .iter()
+        .flatten()
+        .filter_map(forced_at)
+        .fold(recovered_at, u64::max)
 }
 
 /// Asks the peers of a member that appears to have been removed, and returns the one that has dropped it, if any.
@@ -80,9 +88,12 @@ pub async fn rival_urls(config: &Config, id: MemberId) -> Vec<String> {
     }
 }
 
-/// If this member is the only voter, returns the URL of one that has dropped it and whose rank is at least as high.
+/// If this member is the only one, returns the URL of one that has dropped it and whose rank is at least as high.
 pub async fn find_rival<'u>(member: &RunningMember, urls: &'u [String]) -> Option<&'u str> {
-    let rank = Some(rank(member)).filter(|rank| *rank < u64::MAX)?;
+    if urls.is_empty() {
+        return None;
+    }
+    let rank = Some(rank(member).await).filter(|rank| *rank < u64::MAX)?;
     ask(
         member,
         urls.iter().map(|url| (url.as_str(), url.clone())).collect(),
