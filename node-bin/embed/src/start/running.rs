@@ -4,7 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use node_api::{client_urls::ClientUrls, local_client::LocalClient};
 use node_member_core::{
-    bootstrap::{dropped_members, lost_data},
+    bootstrap::{
+        dropped_members::{self, Dropper},
+        lost_data,
+    },
     readiness::ReadinessGate,
     server::RunningMember,
 };
@@ -112,7 +115,16 @@ pub(super) async fn failure_or_removal(
             let Some(dropper) = dropper else {
                 return ShutdownReason::Removed;
             };
-            return fence_dropped(member, dropped_members::reason(dropper)).await;
+            if !dropper.is_outranked {
+                return fence_dropped(member, &dropper).await;
+            }
+            // The transport cannot continue after this error. Stay until the other member has asked, and fenced itself.
+            sleep(2 * RIVAL_POLL_INTERVAL).await;
+            return ShutdownReason::Fatal(format!(
+                "a member of an abandoned recovery has answered at {}. Stop it and move its data aside, and then start \
+                 this member again",
+                dropper.url
+            ));
         }
     };
     let lost_error = if startup_state.is_restored {
@@ -128,8 +140,8 @@ pub(super) async fn fence_if_outranked(
     member: &RunningMember,
     urls: &[String],
 ) -> Option<ShutdownReason> {
-    let url = dropped_members::find_rival(member, urls).await?;
-    Some(fence_dropped(member, dropped_members::reason(format!("at {url}"))).await)
+    let rival = dropped_members::find_rival(member, urls).await?;
+    Some(fence_dropped(member, &rival).await)
 }
 
 /// Repeats [`fence_if_outranked`], because the other member may start, or become reachable, later.
@@ -146,7 +158,8 @@ async fn watch_for_rival(member: &RunningMember) -> Option<ShutdownReason> {
     }
 }
 
-async fn fence_dropped(member: &RunningMember, reason: String) -> ShutdownReason {
+async fn fence_dropped(member: &RunningMember, dropper: &Dropper) -> ShutdownReason {
+    let reason = dropped_members::reason(format!("at {}", dropper.url));
     let error = lost_data::fence_dropped(&member.config, member.id(), reason).await;
     ShutdownReason::Fatal(error.to_string())
 }

@@ -160,8 +160,8 @@ async fn handle<B: Body<Error: Into<BoxError>>>(
         && member.reader.is_removed(id)
         && dropped_members::has_dropped(&member.config, id).await
     {
-        let rank = dropped_members::rank(member).await.to_string();
-        return endpoints::with_cluster_id(member.ids.cluster_id, Response::new(rank.into()));
+        let body = dropped_members::response_body(member).await;
+        return endpoints::with_cluster_id(member.ids.cluster_id, Response::new(body.into()));
     }
     // Until the WAL has been replayed, the list may not show that a wiped member has run before.
     let replay = async {

@@ -224,3 +224,19 @@ fn a_rebuilt_cluster_outranks_a_later_recovery() {
     expect_fenced(abandoned);
     assert_eq!(keys(&added), ["n0"]);
 }
+
+#[test]
+fn an_abandoned_member_at_the_url_of_an_added_one_does_not_fence_its_cluster() {
+    let cluster = cluster_recovered_twice();
+    let kept = cluster.restart(0);
+    kept.etcdctl(&format!(
+        "member add n1 --learner --peer-urls={}",
+        url(cluster.ports[1].peer)
+    ));
+    drop(kept);
+    let abandoned = cluster.restart(1);
+    let log = format!("{:?}", cluster.spawn(0).wait_for_exit().0);
+    assert!(log.contains("abandoned recovery"), "{log}");
+    expect_fenced(abandoned);
+    assert_eq!(keys(&cluster.restart(0)), ["n0"]);
+}

@@ -6,14 +6,15 @@
 //! Two members that were recovered or forced at different times have dropped each other, and exchange no Raft messages. They compare
 //! their [`rank`] instead. Invariant: the one with the higher rank is not fenced.
 
-use std::{fmt::Display, io};
+use std::{fmt::Display, future::ready, io};
 
-use futures_util::{StreamExt, stream::FuturesUnordered};
+use futures_util::{Stream, StreamExt, stream::FuturesUnordered};
 use http::StatusCode;
 use kvstore::offline::Epoch;
 use node_config::{Config, cluster::InitialCluster};
 use raft_node::disk::RealDisk;
 use raft_node_runtime::marker::{Marker, MarkerKind};
+use serde_json::json;
 use transport_core::MemberId;
 
 use super::join::BOOTSTRAP_TIMEOUT;
@@ -61,14 +62,25 @@ pub async fn rank(member: &RunningMember) -> u64 {
         .fold(recovered_at, u64::max)
 }
 
+/// A member that has dropped this one.
+pub struct Dropper {
+    /// The peer URL at which it runs.
+    pub url: String,
+    /// Whether this member has dropped it too, and has the higher [`rank`].
+    pub is_outranked: bool,
+}
+
+/// The body of the response to a member that this one has dropped.
+pub(crate) async fn response_body(member: &RunningMember) -> String {
+    json!([member.id().0, rank(member).await]).to_string()
+}
+
 /// Asks the peers of a member that appears to have been removed, and returns the one that has dropped it, if any.
-pub async fn find_dropper(member: &RunningMember) -> Option<MemberId> {
+pub async fn find_dropper(member: &RunningMember) -> Option<Dropper> {
     let mut peers = member.reader.members();
     peers.retain(|peer| peer.id != member.id());
-    let urls = peers
-        .into_iter()
-        .flat_map(|peer| peer.peer_urls.into_iter().map(move |url| (peer.id, url)));
-    ask(member, urls.collect(), 0).await
+    let urls = Vec::from_iter(peers.into_iter().flat_map(|peer| peer.peer_urls));
+    ask(member, &urls).next().await
 }
 
 /// Returns the URLs at which a member that this one has dropped may have been recovered too. They are no longer stored, so
@@ -88,43 +100,36 @@ pub async fn rival_urls(config: &Config, id: MemberId) -> Vec<String> {
     }
 }
 
-/// If this member is the only one, returns the URL of one that has dropped it and whose rank is at least as high.
-pub async fn find_rival<'u>(member: &RunningMember, urls: &'u [String]) -> Option<&'u str> {
-    if urls.is_empty() {
+/// If this member is the only one of its cluster, returns a dropper at one of these URLs that it does not outrank.
+pub async fn find_rival(member: &RunningMember, urls: &[String]) -> Option<Dropper> {
+    if member.reader.members().len() > 1 {
         return None;
     }
-    let rank = Some(rank(member).await).filter(|rank| *rank < u64::MAX)?;
-    ask(
-        member,
-        urls.iter().map(|url| (url.as_str(), url.clone())).collect(),
-        rank,
-    )
-    .await
+    let mut rivals = ask(member, urls).filter(|dropper| ready(!dropper.is_outranked));
+    rivals.next().await
 }
 
-/// Returns the label of the first URL that has dropped this member, and whose rank is not below `min_rank`.
-async fn ask<Label>(
-    member: &RunningMember,
-    urls: Vec<(Label, String)>,
-    min_rank: u64,
-) -> Option<Label> {
-    let ask = async |(label, url): (Label, String)| {
-        let url = format!("{url}{DROPPED_PATH}{}", member.id());
-        let response = member.peers.get(&url, BOOTSTRAP_TIMEOUT).await.ok()?;
-        let cluster = response.headers().get(CLUSTER_ID)?;
-        let rank = serde_json::from_slice(response.body()).unwrap_or(u64::MAX);
-        (response.status() == StatusCode::OK
-            && *cluster == member.ids.cluster_id.to_string()
-            && rank >= min_rank)
-            .then_some(label)
-    };
-    let mut replies = FuturesUnordered::from_iter(urls.into_iter().map(ask));
-    while let Some(reply) = replies.next().await {
-        if reply.is_some() {
-            return reply;
-        }
+/// Returns the droppers at these URLs, in the order of their responses.
+fn ask(member: &RunningMember, urls: &[String]) -> impl Stream<Item = Dropper> + Unpin {
+    let replies = FuturesUnordered::from_iter(urls.iter().map(|url| ask_one(member, url)));
+    replies.filter_map(ready)
+}
+
+async fn ask_one(member: &RunningMember, url: &str) -> Option<Dropper> {
+    let address = format!("{url}{DROPPED_PATH}{}", member.id());
+    let response = member.peers.get(&address, BOOTSTRAP_TIMEOUT).await.ok()?;
+    let cluster = response.headers().get(CLUSTER_ID)?;
+    if response.status() != StatusCode::OK || *cluster != member.ids.cluster_id.to_string() {
+        return None;
     }
-    None
+    let is_outranked = match serde_json::from_slice::<(u64, u64)>(response.body()) {
+        Ok((id, its_rank)) => {
+            member.reader.is_removed(MemberId(id)) && its_rank < rank(member).await
+        }
+        Err(_) => false,
+    };
+    let url = url.into();
+    Some(Dropper { url, is_outranked })
 }
 
 /// Explains to a dropped member why it stops.
