@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use node_api::{client_urls::ClientUrls, local_client::LocalClient};
 use node_member_core::{
     bootstrap::{
-        dropped_members::{self, Dropper},
+        dropper_check::{Dropper, DropperCheck},
         lost_data,
     },
     readiness::ReadinessGate,
@@ -107,10 +107,10 @@ pub(super) async fn failure_or_removal(
         old_id = old_member_detected, if startup_state.bootstrapped_alone => {
             format!("this member has lost data: {cause}, but member {old_id} of its cluster is running")
         }
-        Some(reason) = watch_for_rival(member) => return reason,
+        Some(rival) = wait_for_rival(member) => return fence_dropped(member, &rival).await,
         error = member.transport.critical_error() => {
             tracing::warn!(%error, "a peer reports that this member was removed from the cluster");
-            let dropper = dropped_members::find_dropper(member);
+            let dropper = DropperCheck::of(member).find_dropper();
             let (dropper, ()) = tokio::join!(dropper, member.node.finish_removal());
             let Some(dropper) = dropper else {
                 return ShutdownReason::Removed;
@@ -118,7 +118,7 @@ pub(super) async fn failure_or_removal(
             if !dropper.is_outranked {
                 return fence_dropped(member, &dropper).await;
             }
-            // The transport cannot continue after this error. Stay until the other member has asked, and fenced itself.
+            // The transport cannot continue after this error. Give the other member time to ask, and to fence itself.
             sleep(2 * RIVAL_POLL_INTERVAL).await;
             return ShutdownReason::Fatal(format!(
                 "a member of an abandoned recovery has answered at {}. Stop it and move its data aside, and then start \
@@ -135,33 +135,22 @@ pub(super) async fn failure_or_removal(
     ShutdownReason::Fatal(lost_error.to_string())
 }
 
-/// Fences the member if a separately recovered one that outranks it answers at one of these URLs.
-pub(super) async fn fence_if_outranked(
-    member: &RunningMember,
-    urls: &[String],
-) -> Option<ShutdownReason> {
-    let rival = dropped_members::find_rival(member, urls).await?;
-    Some(fence_dropped(member, &rival).await)
-}
-
-/// Repeats [`fence_if_outranked`], because the other member may start, or become reachable, later.
-async fn watch_for_rival(member: &RunningMember) -> Option<ShutdownReason> {
-    let urls = dropped_members::rival_urls(&member.config, member.id()).await;
+/// Waits for a separately recovered member that outranks this one. It may start, or become reachable, at any time.
+async fn wait_for_rival(member: &RunningMember) -> Option<Dropper> {
+    let urls = DropperCheck::of(member).rival_urls().await;
     if urls.is_empty() {
         return None;
     }
     loop {
         sleep(RIVAL_POLL_INTERVAL).await;
-        if let Some(reason) = fence_if_outranked(member, &urls).await {
-            return Some(reason);
+        if let Some(rival) = DropperCheck::of(member).find_rival(urls.clone()).await {
+            return Some(rival);
         }
     }
 }
 
 async fn fence_dropped(member: &RunningMember, dropper: &Dropper) -> ShutdownReason {
-    let reason = dropped_members::reason(format!("at {}", dropper.url));
-    let error = lost_data::fence_dropped(&member.config, member.id(), reason).await;
-    ShutdownReason::Fatal(error.to_string())
+    ShutdownReason::Fatal(DropperCheck::of(member).fence(dropper).await.to_string())
 }
 
 impl Running {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use node_api::client_urls::ClientUrls;
 use node_console::Console;
 use node_host::listen::ClientListener;
-use node_member_core::{bootstrap::dropped_members, state_machine::Followup};
+use node_member_core::state_machine::Followup;
 use node_telemetry::{log::starting, metrics::Metrics};
 use node_upkeep::{
     files, space,
@@ -21,7 +21,7 @@ use super::{
     extensions::Extensions,
     ports::Ports,
     raft::Raft,
-    running::{Running, StartupState, failure_or_removal, fence_if_outranked, report_shutdown},
+    running::{Running, StartupState, failure_or_removal, report_shutdown},
     settings,
 };
 
@@ -168,16 +168,8 @@ impl Running {
     fn serve_clients(&self, listeners: Vec<ClientListener>, http_only: Vec<ClientListener>) {
         let server = self.clients.clone().serve_clients(listeners, http_only);
         let shutdown_reason = self.shutdown_reason.clone();
-        let member = self.member.clone();
-        let stop = self.clients.stop.clone();
         self.clients.tasks.spawn(async move {
-            let urls = dropped_members::rival_urls(&member.config, member.id()).await;
-            if let Some(Some(reason)) = stop
-                .run_until_cancelled(fence_if_outranked(&member, &urls))
-                .await
-            {
-                report_shutdown(&shutdown_reason, reason);
-            } else if let Err(error) = server.await {
+            if let Err(error) = server.await {
                 report_shutdown(&shutdown_reason, ShutdownReason::Fatal(error.to_string()));
             }
         });

@@ -10,6 +10,7 @@ use node_lifecycle::MembershipMode;
 use node_member_core::{
     bootstrap::{
         boot::{self, Boot, BootError},
+        dropper_check::DropperCheck,
         lost_data,
         peer_check::{PeerCheck, StartKind},
         plan::BootPlan,
@@ -90,6 +91,14 @@ impl Storage {
         )
         .await?;
         let reader = store.reader();
+        check_rivals(DropperCheck {
+            config: &config,
+            ids,
+            reader: &reader,
+            last_term: log.term(log.last_index()).unwrap_or(0),
+            peers: &peers,
+        })
+        .await?;
         let restored_at = has_restored_log.then(|| reader.revision());
         let unconfirmed = unconfirmed_revision(&config, ids.node_id, restored_at).await?;
         options.gate.set_unconfirmed_revision(unconfirmed);
@@ -175,6 +184,15 @@ async fn open_log(
     let check = (options.awaits_majority && is_static).then_some(check);
     let boot = boot::boot(config, plan, &log_options, peers, check).await;
     Ok(boot?)
+}
+
+/// Fences a recovered member if a separately recovered one outranks it. This must precede Raft, because its answers would tell
+/// the other cluster's member that it was removed.
+async fn check_rivals(check: DropperCheck<'_>) -> Result<(), BootError> {
+    match check.find_rival(check.rival_urls().await).await {
+        Some(rival) => Err(DurableLogError::Lost(check.fence(&rival).await.to_string()).into()),
+        None => Ok(()),
+    }
 }
 
 /// Whether the log is as a restore has written it. No leader has term 1.

@@ -18,6 +18,7 @@ pub mod bootstrap {
     pub mod boot;
     pub mod cluster_version;
     pub mod dropped_members;
+    pub mod dropper_check;
     pub mod history;
     pub mod join;
     pub mod lost_data;

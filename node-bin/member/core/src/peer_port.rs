@@ -32,6 +32,7 @@ use super::{
     backend::{bare_token, identify},
     bootstrap::{
         dropped_members,
+        dropper_check::DropperCheck,
         peer_check::{ANNOUNCEMENT_HEADER, Announcement, StartKind},
     },
     error::{Result, ServerError},
@@ -160,7 +161,7 @@ async fn handle<B: Body<Error: Into<BoxError>>>(
         && member.reader.is_removed(id)
         && dropped_members::has_dropped(&member.config, id).await
     {
-        let body = dropped_members::response_body(member).await;
+        let body = DropperCheck::of(member).response_body().await;
         return endpoints::with_cluster_id(member.ids.cluster_id, Response::new(body.into()));
     }
     // Until the WAL has been replayed, the list may not show that a wiped member has run before.

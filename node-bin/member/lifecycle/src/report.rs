@@ -16,7 +16,7 @@ use kvstore::membership::Member;
 use node_config::url;
 use node_member_core::{
     backend::ServerBackend,
-    bootstrap::{dropped_members, join},
+    bootstrap::{dropped_members, dropper_check::DropperCheck, join},
     peers::{
         endpoints::REPORT_PATH,
         peer_client::{HttpGet, PeerClient},
@@ -90,7 +90,7 @@ pub(super) struct MemberState {
     pub has_removed_asker: bool,
     /// Whether it has done so with `--force-new-cluster`.
     pub has_dropped_asker: bool,
-    /// Its [`dropped_members::rank`], if it has dropped the member that asked.
+    /// Its [rank](DropperCheck::rank), if it has dropped the member that asked.
     pub rank: Option<u64>,
     #[serde(with = "etcd_format")]
     pub members: Vec<Member>,
@@ -145,7 +145,7 @@ impl Report {
         let has_dropped_requester =
             has_removed_requester && dropped_members::has_dropped(config, requester).await;
         let rank = if has_dropped_requester {
-            Some(dropped_members::rank(member).await)
+            Some(DropperCheck::of(member).rank().await)
         } else {
             None
         };
@@ -265,8 +265,7 @@ impl PeerResponses {
                 rank: Some(rank),
                 ..
             }) = response.running()
-                && member.reader.is_removed(MemberId(id))
-                && rank < dropped_members::rank(member).await
+                && DropperCheck::of(member).outranks(MemberId(id), rank).await
             {
                 *response = Response::Unreachable("it belongs to an abandoned recovery".into());
             }

@@ -2,11 +2,12 @@
 
 use std::{fs, path::Path, sync::Arc};
 
+use kvstore::pb::etcdserverpb::{MemberRemoveRequest, StatusRequest};
 use raft_node::{
     disk::RealDisk,
     wal::{Replay, Wal, WalOptions},
 };
-use testkit::raftpb;
+use testkit::{raftpb, request};
 
 use super::{cluster_with_lagging_member, copy_dir, keys, recover};
 use crate::{
@@ -228,15 +229,48 @@ fn a_rebuilt_cluster_outranks_a_later_recovery() {
 #[test]
 fn an_abandoned_member_at_the_url_of_an_added_one_does_not_fence_its_cluster() {
     let cluster = cluster_recovered_twice();
-    let kept = cluster.restart(0);
-    kept.etcdctl(&format!(
-        "member add n1 --learner --peer-urls={}",
-        url(cluster.ports[1].peer)
-    ));
-    drop(kept);
-    let abandoned = cluster.restart(1);
-    let log = format!("{:?}", cluster.spawn(0).wait_for_exit().0);
+    for [index, other] in [[0, 2], [1, 0]] {
+        let peer = url(cluster.ports[other].peer);
+        cluster
+            .restart(index)
+            .etcdctl(&format!("member add new --learner --peer-urls={peer}"));
+    }
+    let abandoned = cluster.restart(0);
+    let log = format!("{:?}", cluster.spawn(1).wait_for_exit().0);
     assert!(log.contains("abandoned recovery"), "{log}");
     expect_fenced(abandoned);
-    assert_eq!(keys(&cluster.restart(0)), ["n0"]);
+    assert_eq!(keys(&cluster.restart(1)), ["n1"]);
+}
+
+#[test]
+fn a_serving_member_is_not_disturbed_by_an_abandoned_one_at_the_url_of_an_added_one() {
+    let cluster = cluster_recovered_twice();
+    let kept = cluster.restart(1);
+    let peer = url(cluster.ports[0].peer);
+    kept.etcdctl(&format!("member add new --learner --peer-urls={peer}"));
+    assert!(!expect_fenced(cluster.spawn(0)).contains("serving peer traffic"));
+    assert_eq!(keys(&kept), ["n1"]);
+}
+
+#[test]
+fn members_that_have_removed_the_recovered_one_in_the_ordinary_way_are_fenced() {
+    let cluster = Cluster::new(3, &[]);
+    let mut members = cluster.start();
+    let status = members[0].call(StatusRequest {}).unwrap();
+    let id = status.header.unwrap().member_id;
+    members.remove(0).terminate();
+    eventually("removed", || {
+        let error = members[0].call(MemberRemoveRequest { id }).err();
+        error.is_none_or(|error| error.message().contains("not found"))
+    });
+    let add = request::add_learner(url(cluster.ports[0].peer));
+    eventually("added", || {
+        let error = members[0].call(add.clone()).err();
+        error.is_none_or(|error| error.message().contains("already exists"))
+    });
+    drop(members);
+    recover(&cluster.default_data_dir(0), &[]).unwrap();
+    let recovered = cluster.restart(0);
+    expect_fenced(cluster.spawn(1));
+    recovered.put("key", "").unwrap();
 }

@@ -1,0 +1,158 @@
+//! Asks other members whether they have [dropped](super::dropped_members) this one.
+//!
+//! Two members that were recovered or forced at different times have dropped each other, and exchange no Raft messages. They
+//! compare their [rank](DropperCheck::rank) instead.
+//!
+//! Invariant: of two members that have dropped each other, the one with the higher rank is not fenced. Any other dropped member is.
+
+use std::{future::ready, sync::Arc};
+
+use futures_util::{Stream, StreamExt, stream::FuturesUnordered};
+use http::StatusCode;
+use kvstore::{Reader, membership::Member, offline::Epoch};
+use node_config::{Config, cluster::InitialCluster};
+use raft_node::wal::Metadata;
+use serde_json::json;
+use transport_core::MemberId;
+
+use super::{
+    dropped_members::{self, has_dropped, last_forced_start},
+    join::BOOTSTRAP_TIMEOUT,
+    lost_data::{self, LostData},
+};
+use crate::{
+    peers::{
+        endpoints::{CLUSTER_ID, DROPPED_PATH},
+        peer_client::{HttpGet, PeerClient},
+    },
+    server::RunningMember,
+};
+
+/// A member that has dropped this one.
+pub struct Dropper {
+    /// The peer URL at which it runs.
+    pub url: String,
+    /// Whether this member [outranks](DropperCheck::outranks) it.
+    pub is_outranked: bool,
+}
+
+/// What the check needs of a starting or running member.
+#[derive(Clone, Copy)]
+pub struct DropperCheck<'m> {
+    /// Its configuration.
+    pub config: &'m Arc<Config>,
+    /// Its IDs.
+    pub ids: Metadata,
+    /// Its store.
+    pub reader: &'m Reader,
+    /// The term of its last entry.
+    pub last_term: u64,
+    /// The client for its peers.
+    pub peers: &'m PeerClient,
+}
+
+impl<'m> DropperCheck<'m> {
+    /// Returns the check for the current state of a running member.
+    pub fn of(member: &'m RunningMember) -> Self {
+        DropperCheck {
+            config: &member.config,
+            ids: member.ids,
+            reader: &member.reader,
+            last_term: member.node.last_term(),
+            peers: &member.peers,
+        }
+    }
+
+    /// A member that another one has joined is in use, and has the highest rank. Otherwise, the rank is the Unix time of its last
+    /// recovery, or of the last forced start that dropped a member.
+    pub async fn rank(self) -> u64 {
+        if self.has_company() {
+            return u64::MAX;
+        }
+        let forced_at = last_forced_start(self.config, self.ids.node_id).await;
+        Epoch::of_term(self.last_term)
+            .unix_seconds()
+            .max(forced_at.unwrap_or(0))
+    }
+
+    /// Whether this member has dropped `id` too, and has the higher rank. An ordinary removal does not count, because the
+    /// operator may have recovered the removed member since.
+    pub async fn outranks(self, id: MemberId, its_rank: u64) -> bool {
+        self.reader.is_removed(id)
+            && has_dropped(self.config, id).await
+            && its_rank < self.rank().await
+    }
+
+    /// The body of the response to a member that this one has dropped.
+    pub(crate) async fn response_body(self) -> String {
+        json!([self.ids.node_id.0, self.rank().await]).to_string()
+    }
+
+    /// Asks the peers of a member that appears to have been removed, and returns the one that has dropped it, if any.
+    pub async fn find_dropper(self) -> Option<Dropper> {
+        let urls = self.others().flat_map(|peer| peer.peer_urls);
+        self.ask(urls).next().await
+    }
+
+    /// Returns the URLs at which a member that this one has dropped may have been recovered too. They are no longer stored, so
+    /// they come from `--initial-cluster`. A members file has its own check.
+    pub async fn rival_urls(self) -> Vec<String> {
+        let config = self.config;
+        let cluster = InitialCluster::parse(&config.initial_cluster);
+        let urls = cluster.map_or_default(|cluster| cluster.remote_urls(&config.name));
+        let may_have_rivals = !urls.is_empty()
+            && !config.has_members_file()
+            && last_forced_start(config, self.ids.node_id).await.is_some();
+        if may_have_rivals { urls } else { Vec::new() }
+    }
+
+    /// If no other member has joined this one, returns a dropper at one of these URLs that it does not outrank.
+    pub async fn find_rival(self, urls: Vec<String>) -> Option<Dropper> {
+        if self.has_company() {
+            return None;
+        }
+        let mut rivals = self
+            .ask(urls)
+            .filter(|dropper| ready(!dropper.is_outranked));
+        rivals.next().await
+    }
+
+    /// Keeps this member from starting again, and returns the error with which it stops.
+    pub async fn fence(self, dropper: &Dropper) -> LostData {
+        let reason = dropped_members::reason(format!("at {}", dropper.url));
+        lost_data::fence_dropped(self.config, self.ids.node_id, reason).await
+    }
+
+    fn others(self) -> impl Iterator<Item = Member> {
+        let id = self.ids.node_id;
+        self.reader
+            .members()
+            .into_iter()
+            .filter(move |other| other.id != id)
+    }
+
+    /// Whether another member has started. One that was only added proves nothing.
+    fn has_company(self) -> bool {
+        self.others().any(|other| !other.client_urls.is_empty())
+    }
+
+    /// Returns the droppers at these URLs, in the order of their responses.
+    fn ask(self, urls: impl IntoIterator<Item = String>) -> impl Stream<Item = Dropper> + Unpin {
+        let replies = urls.into_iter().map(|url| self.ask_one(url));
+        FuturesUnordered::from_iter(replies).filter_map(ready)
+    }
+
+    async fn ask_one(self, url: String) -> Option<Dropper> {
+        let address = format!("{url}{DROPPED_PATH}{}", self.ids.node_id);
+        let response = self.peers.get(&address, BOOTSTRAP_TIMEOUT).await.ok()?;
+        let cluster = response.headers().get(CLUSTER_ID)?;
+        if response.status() != StatusCode::OK || *cluster != self.ids.cluster_id.to_string() {
+            return None;
+        }
+        let is_outranked = match serde_json::from_slice(response.body()) {
+            Ok((id, rank)) => self.outranks(MemberId(id), rank).await,
+            Err(_) => false,
+        };
+        Some(Dropper { url, is_outranked })
+    }
+}
