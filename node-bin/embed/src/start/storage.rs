@@ -57,6 +57,8 @@ struct CheckedFiles {
     stored: Stored,
     /// This member's record after all entries, including uncommitted ones.
     final_record: Option<Member>,
+    /// Whether there is no other member after those entries.
+    is_alone: bool,
     startup_state: StartupState,
 }
 
@@ -80,6 +82,7 @@ impl Storage {
         let open_started = Instant::now();
         let checked_files = check_files(&config, log, restarted, options, check).await?;
         let startup_state = checked_files.startup_state;
+        let is_alone = checked_files.is_alone;
         let has_restored_log = is_restored(&checked_files.log);
         let shutdown_reason = Arc::new(watch::Sender::new(None));
         let (log, store) = open_store(
@@ -91,14 +94,17 @@ impl Storage {
         )
         .await?;
         let reader = store.reader();
-        check_rivals(DropperCheck {
-            config: &config,
-            ids,
-            reader: &reader,
-            last_term: log.term(log.last_index()).unwrap_or(0),
-            peers: &peers,
-        })
-        .await?;
+        // After a crash, the store may not show that another member has joined, so the check has to wait for the replay.
+        if is_alone {
+            check_rivals(DropperCheck {
+                config: &config,
+                ids,
+                reader: &reader,
+                last_term: log.term(log.last_index()).unwrap_or(0),
+                peers: &peers,
+            })
+            .await?;
+        }
         let restored_at = has_restored_log.then(|| reader.revision());
         let unconfirmed = unconfirmed_revision(&config, ids.node_id, restored_at).await?;
         options.gate.set_unconfirmed_revision(unconfirmed);
@@ -248,6 +254,10 @@ async fn check_files(
     let final_record = (stored_member.final_members.iter())
         .find(|member| member.id == id)
         .cloned();
+    let is_alone = stored_member
+        .final_members
+        .iter()
+        .all(|member| member.id == id);
     if config.force_new_cluster && restarted {
         takeover::check_forced_start(config, check, ids, &members, &stored_member.removed).await?;
     }
@@ -268,6 +278,7 @@ async fn check_files(
         log,
         stored,
         final_record,
+        is_alone,
         startup_state,
     })
 }
