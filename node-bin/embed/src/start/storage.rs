@@ -94,7 +94,7 @@ impl Storage {
         )
         .await?;
         let reader = store.reader();
-        // After a crash, the store may not show that another member has joined, so the check has to wait for the replay.
+        // After a crash, the store may not show that another member has joined, so leave that case to the periodic check.
         if is_alone {
             check_rivals(DropperCheck {
                 config: &config,
@@ -192,8 +192,8 @@ async fn open_log(
     Ok(boot?)
 }
 
-/// Fences a recovered member if a separately recovered one outranks it. This must precede Raft, because its answers would tell
-/// the other cluster's member that it was removed.
+/// Fences a recovered member if a separately recovered one outranks it. Once Raft runs, it would serve clients,
+/// and tell the other cluster's member that it was removed.
 async fn check_rivals(check: DropperCheck<'_>) -> Result<(), BootError> {
     match check.find_rival(check.rival_urls().await).await {
         Some(rival) => Err(DurableLogError::Lost(check.fence(&rival).await.to_string()).into()),

@@ -31,8 +31,7 @@ use transport_http::{
 use super::{
     backend::{bare_token, identify},
     bootstrap::{
-        dropped_members,
-        dropper_check::DropperCheck,
+        dropped_members, dropper_check,
         peer_check::{ANNOUNCEMENT_HEADER, Announcement, StartKind},
     },
     error::{Result, ServerError},
@@ -161,7 +160,7 @@ async fn handle<B: Body<Error: Into<BoxError>>>(
         && member.reader.is_removed(id)
         && dropped_members::has_dropped(&member.config, id).await
     {
-        let body = DropperCheck::of(member).response_body().await;
+        let body = dropper_check::response_body(member).await;
         return endpoints::with_cluster_id(member.ids.cluster_id, Response::new(body.into()));
     }
     // Until the WAL has been replayed, the list may not show that a wiped member has run before.

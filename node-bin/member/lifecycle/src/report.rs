@@ -16,7 +16,11 @@ use kvstore::membership::Member;
 use node_config::url;
 use node_member_core::{
     backend::ServerBackend,
-    bootstrap::{dropped_members, dropper_check::DropperCheck, join},
+    bootstrap::{
+        dropped_members,
+        dropper_check::{DropperCheck, reported_rank},
+        join,
+    },
     peers::{
         endpoints::REPORT_PATH,
         peer_client::{HttpGet, PeerClient},
@@ -90,7 +94,7 @@ pub(super) struct MemberState {
     pub has_removed_asker: bool,
     /// Whether it has done so with `--force-new-cluster`.
     pub has_dropped_asker: bool,
-    /// Its [rank](DropperCheck::rank), if it has dropped the member that asked.
+    /// Its [`reported_rank`], if it has dropped the member that asked.
     pub rank: Option<u64>,
     #[serde(with = "etcd_format")]
     pub members: Vec<Member>,
@@ -145,7 +149,7 @@ impl Report {
         let has_dropped_requester =
             has_removed_requester && dropped_members::has_dropped(config, requester).await;
         let rank = if has_dropped_requester {
-            Some(DropperCheck::of(member).rank().await)
+            Some(reported_rank(member).await)
         } else {
             None
         };
@@ -258,7 +262,7 @@ impl PeerResponses {
         peer_responses
             .query(&member.peers, urls, member.id(), request_timeout)
             .await;
-        // A separately recovered member with a lower rank is about to fence itself, so nothing that it reports counts.
+        // A separately recovered member with a lower rank has to give way, so nothing that it reports counts.
         for response in peer_responses.0.values_mut() {
             if let Some(&MemberState {
                 id,

@@ -201,28 +201,33 @@ fn a_later_forced_start_outranks_a_recovery_and_a_member_that_restarts_often() {
 }
 
 #[test]
-fn a_rebuilt_cluster_outranks_a_later_recovery() {
+fn a_rebuilt_cluster_outranks_a_later_recovery_once_it_has_a_leader() {
     let cluster = cluster_recovered_twice();
     let rebuilt = cluster.restart(0);
     let dir = cluster.default_data_dir(0).with_file_name("added");
     let ports = Ports::free();
     rebuilt.etcdctl(&format!("member add added --peer-urls={}", url(ports.peer)));
-    let mut command = command("added", &dir, ports);
     let peers = format!(
         "n0={},added={}",
         url(cluster.ports[0].peer),
         url(ports.peer)
     );
-    command.args([
-        "--initial-cluster-state=existing",
-        "--initial-cluster",
-        &peers,
-    ]);
-    let added = MemberProcess::start(command, ports);
-    drop(rebuilt);
-    let abandoned = cluster.restart(1);
-    let _rebuilt = cluster.restart(0);
-    expect_fenced(abandoned);
+    let start_added = || {
+        let mut command = command("added", &dir, ports);
+        command.args([
+            "--initial-cluster-state=existing",
+            "--initial-cluster",
+            &peers,
+        ]);
+        MemberProcess::start(command, ports)
+    };
+    drop((start_added(), rebuilt));
+    let _rebuilt = cluster.spawn(0);
+    eventually("open", || cluster.ports[0].call(StatusRequest {}).is_ok());
+    let later = cluster.restart(1);
+    assert_eq!(keys(&later), ["n1"]);
+    let added = start_added();
+    expect_fenced(later);
     assert_eq!(keys(&added), ["n0"]);
 }
 

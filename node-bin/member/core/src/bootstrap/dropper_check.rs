@@ -1,9 +1,9 @@
 //! Asks other members whether they have [dropped](super::dropped_members) this one.
 //!
 //! Two members that were recovered or forced at different times have dropped each other, and exchange no Raft messages. They
-//! compare their [rank](DropperCheck::rank) instead.
+//! compare their ranks instead.
 //!
-//! Invariant: of two members that have dropped each other, the one with the higher rank is not fenced. Any other dropped member is.
+//! Invariant: of two members that have dropped each other, the one with the higher rank is not fenced.
 
 use std::{future::ready, sync::Arc};
 
@@ -63,9 +63,9 @@ impl<'m> DropperCheck<'m> {
         }
     }
 
-    /// A member that another one has joined is in use, and has the highest rank. Otherwise, the rank is the Unix time of its last
-    /// recovery, or of the last forced start that dropped a member.
-    pub async fn rank(self) -> u64 {
+    /// A member that another one has joined has the highest rank. Otherwise, the rank is the Unix time of its last recovery, or
+    /// of the last forced start that dropped a member.
+    async fn rank(self) -> u64 {
         if self.has_company() {
             return u64::MAX;
         }
@@ -75,17 +75,12 @@ impl<'m> DropperCheck<'m> {
             .max(forced_at.unwrap_or(0))
     }
 
-    /// Whether this member has dropped `id` too, and has the higher rank. An ordinary removal does not count, because the
+    /// Whether this member has dropped `id` too, and has the higher rank. A removal by a quorum is not enough, because the
     /// operator may have recovered the removed member since.
     pub async fn outranks(self, id: MemberId, its_rank: u64) -> bool {
         self.reader.is_removed(id)
             && has_dropped(self.config, id).await
             && its_rank < self.rank().await
-    }
-
-    /// The body of the response to a member that this one has dropped.
-    pub(crate) async fn response_body(self) -> String {
-        json!([self.ids.node_id.0, self.rank().await]).to_string()
     }
 
     /// Asks the peers of a member that appears to have been removed, and returns the one that has dropped it, if any.
@@ -155,4 +150,19 @@ impl<'m> DropperCheck<'m> {
         };
         Some(Dropper { url, is_outranked })
     }
+}
+
+/// Returns the rank that a running member reports. A rebuilt cluster without a leader claims none, so that it does not stop the
+/// only member that serves.
+pub async fn reported_rank(member: &RunningMember) -> u64 {
+    let check = DropperCheck::of(member);
+    if check.has_company() && member.node.status().leader.is_none() {
+        return 0;
+    }
+    check.rank().await
+}
+
+/// Returns the body of the response to a member that this one has dropped.
+pub(crate) async fn response_body(member: &RunningMember) -> String {
+    json!([member.id().0, reported_rank(member).await]).to_string()
 }
