@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use node_api::{client_urls::ClientUrls, local_client::LocalClient};
 use node_member_core::{
     bootstrap::{
-        dropper_check::{Dropper, DropperCheck},
+        dropper_check::{Dropper, DropperCheck, find_dropper},
         lost_data,
     },
     readiness::ReadinessGate,
@@ -110,9 +110,7 @@ pub(super) async fn failure_or_removal(
         Some(rival) = wait_for_rival(member) => return fence_dropped(member, &rival).await,
         error = member.transport.critical_error() => {
             tracing::warn!(%error, "a peer reports that this member was removed from the cluster");
-            let dropper = DropperCheck::of(member).find_dropper();
-            let (dropper, ()) = tokio::join!(dropper, member.node.finish_removal());
-            let Some(dropper) = dropper else {
+            let Some(dropper) = find_dropper(member).await else {
                 return ShutdownReason::Removed;
             };
             if !dropper.is_outranked {

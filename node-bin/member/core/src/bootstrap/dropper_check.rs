@@ -5,7 +5,7 @@
 //!
 //! Invariant: of two members that have dropped each other, the one with the higher rank is not fenced.
 
-use std::{future::ready, sync::Arc};
+use std::{collections::BTreeSet, future::ready, sync::Arc};
 
 use futures_util::{Stream, StreamExt, stream::FuturesUnordered};
 use http::StatusCode;
@@ -66,7 +66,7 @@ impl<'m> DropperCheck<'m> {
     /// A member that another one has joined has the highest rank. Otherwise, the rank is the Unix time of its last recovery, or
     /// of the last forced start that dropped a member.
     async fn rank(self) -> u64 {
-        if self.has_company() {
+        if self.has_started_peer() {
             return u64::MAX;
         }
         let forced_at = last_forced_start(self.config, self.ids.node_id).await;
@@ -83,10 +83,9 @@ impl<'m> DropperCheck<'m> {
             && its_rank < self.rank().await
     }
 
-    /// Asks the peers of a member that appears to have been removed, and returns the one that has dropped it, if any.
-    pub async fn find_dropper(self) -> Option<Dropper> {
-        let urls = self.others().flat_map(|peer| peer.peer_urls);
-        self.ask(urls).next().await
+    /// Returns the URLs of the other members.
+    fn peer_urls(self) -> impl Iterator<Item = String> {
+        self.others().flat_map(|peer| peer.peer_urls)
     }
 
     /// Returns the URLs at which a member that this one has dropped may have been recovered too. They are no longer stored, so
@@ -103,7 +102,7 @@ impl<'m> DropperCheck<'m> {
 
     /// If no other member has joined this one, returns a dropper at one of these URLs that it does not outrank.
     pub async fn find_rival(self, urls: Vec<String>) -> Option<Dropper> {
-        if self.has_company() {
+        if self.has_started_peer() {
             return None;
         }
         let mut rivals = self
@@ -127,7 +126,7 @@ impl<'m> DropperCheck<'m> {
     }
 
     /// Whether another member has started. One that was only added proves nothing.
-    fn has_company(self) -> bool {
+    fn has_started_peer(self) -> bool {
         self.others().any(|other| !other.client_urls.is_empty())
     }
 
@@ -152,11 +151,22 @@ impl<'m> DropperCheck<'m> {
     }
 }
 
+/// Applies the committed entries of a member that appears to have been removed, and returns the peer that has dropped it, if any.
+pub async fn find_dropper(member: &RunningMember) -> Option<Dropper> {
+    // The transport connects to a new member before the store lists it, and an entry may remove the peer that has
+    // answered. The members from both before and after these entries are therefore asked.
+    let mut urls = BTreeSet::from_iter(DropperCheck::of(member).peer_urls());
+    member.node.finish_removal().await;
+    let check = DropperCheck::of(member);
+    urls.extend(check.peer_urls());
+    check.ask(urls).next().await
+}
+
 /// Returns the rank that a running member reports. A rebuilt cluster without a leader claims none, so that it does not stop the
 /// only member that serves.
 pub async fn reported_rank(member: &RunningMember) -> u64 {
     let check = DropperCheck::of(member);
-    if check.has_company() && member.node.status().leader.is_none() {
+    if check.has_started_peer() && member.node.status().leader.is_none() {
         return 0;
     }
     check.rank().await
