@@ -110,19 +110,7 @@ pub(super) async fn failure_or_removal(
         Some(rival) = wait_for_rival(member) => return fence_dropped(member, &rival).await,
         error = member.transport.critical_error() => {
             tracing::warn!(%error, "a peer reports that this member was removed from the cluster");
-            let Some(dropper) = find_dropper(member).await else {
-                return ShutdownReason::Removed;
-            };
-            if !dropper.is_outranked {
-                return fence_dropped(member, &dropper).await;
-            }
-            // The transport cannot continue after this error. Give the other member time to ask, and to fence itself.
-            sleep(2 * RIVAL_POLL_INTERVAL).await;
-            return ShutdownReason::Fatal(format!(
-                "a member of an abandoned recovery has answered at {}. Stop it and move its data aside, and then start \
-                 this member again",
-                dropper.url
-            ));
+            return removal_reason(member).await;
         }
     };
     let lost_error = if startup_state.is_restored {
@@ -131,6 +119,25 @@ pub(super) async fn failure_or_removal(
         lost_data::fence(&member.config, member.id(), loss_reason).await
     };
     ShutdownReason::Fatal(lost_error.to_string())
+}
+
+/// Finds out why a peer has reported this member as removed.
+async fn removal_reason(member: &RunningMember) -> ShutdownReason {
+    let url = match find_dropper(member).await {
+        Some(dropper) if !dropper.is_outranked => return fence_dropped(member, &dropper).await,
+        Some(dropper) => dropper.url,
+        // The peer has stopped since, probably because it has fenced itself.
+        None if DropperCheck::of(member).is_sole_survivor().await => {
+            "the URL of an added member".into()
+        }
+        None => return ShutdownReason::Removed,
+    };
+    // The transport cannot continue after such a report. Give the other member time to ask, and to fence itself.
+    sleep(2 * RIVAL_POLL_INTERVAL).await;
+    ShutdownReason::Fatal(format!(
+        "a member of an abandoned recovery has answered at {url}. Stop it and move its data aside, and then start this \
+         member again"
+    ))
 }
 
 /// Waits for a separately recovered member that outranks this one. It may start, or become reachable, at any time.

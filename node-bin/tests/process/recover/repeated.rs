@@ -203,7 +203,7 @@ fn a_later_forced_start_outranks_a_recovery_and_a_member_that_restarts_often() {
 #[test]
 fn a_rebuilt_cluster_outranks_a_later_recovery_once_it_has_a_leader() {
     let cluster = cluster_recovered_twice();
-    let rebuilt = cluster.restart(0);
+    let mut rebuilt = cluster.restart(0);
     let dir = cluster.default_data_dir(0).with_file_name("added");
     let ports = Ports::free();
     rebuilt.etcdctl(&format!("member add added --peer-urls={}", url(ports.peer)));
@@ -221,7 +221,9 @@ fn a_rebuilt_cluster_outranks_a_later_recovery_once_it_has_a_leader() {
         ]);
         MemberProcess::start(command, ports)
     };
-    drop((start_added(), rebuilt));
+    drop(start_added());
+    // Unlike a crash, this stores that the other member has started.
+    rebuilt.terminate();
     let _rebuilt = cluster.spawn(0);
     eventually("open", || cluster.ports[0].call(StatusRequest {}).is_ok());
     let later = cluster.restart(1);
@@ -240,10 +242,21 @@ fn an_abandoned_member_at_the_url_of_an_added_one_does_not_fence_its_cluster() {
             .restart(index)
             .etcdctl(&format!("member add new --learner --peer-urls={peer}"));
     }
-    let abandoned = cluster.restart(0);
+    // With these flags, the abandoned member does not look for rivals, so it is sure to answer.
+    let mut command = cluster.command(0);
+    command.arg(format!(
+        "--initial-cluster=n0={}",
+        url(cluster.ports[0].peer)
+    ));
+    let abandoned = MemberProcess::start(command, cluster.ports[0]);
     let log = format!("{:?}", cluster.spawn(1).wait_for_exit().0);
     assert!(log.contains("abandoned recovery"), "{log}");
+    drop(abandoned);
+
+    let abandoned = cluster.restart(0);
+    let kept = cluster.spawn(1);
     expect_fenced(abandoned);
+    drop(kept);
     assert_eq!(keys(&cluster.restart(1)), ["n1"]);
 }
 

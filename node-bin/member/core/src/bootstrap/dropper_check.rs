@@ -5,7 +5,7 @@
 //!
 //! Invariant: of two members that have dropped each other, the one with the higher rank is not fenced.
 
-use std::{collections::BTreeSet, future::ready, sync::Arc};
+use std::{future::ready, sync::Arc};
 
 use futures_util::{Stream, StreamExt, stream::FuturesUnordered};
 use http::StatusCode;
@@ -111,6 +111,12 @@ impl<'m> DropperCheck<'m> {
         rivals.next().await
     }
 
+    /// Whether this member has dropped others, and none has joined it since. No quorum can have removed it then.
+    pub async fn is_sole_survivor(self) -> bool {
+        !self.has_started_peer()
+            && (last_forced_start(self.config, self.ids.node_id).await).is_some()
+    }
+
     /// Keeps this member from starting again, and returns the error with which it stops.
     pub async fn fence(self, dropper: &Dropper) -> LostData {
         let reason = dropped_members::reason(format!("at {}", dropper.url));
@@ -153,13 +159,16 @@ impl<'m> DropperCheck<'m> {
 
 /// Applies the committed entries of a member that appears to have been removed, and returns the peer that has dropped it, if any.
 pub async fn find_dropper(member: &RunningMember) -> Option<Dropper> {
-    // The transport connects to a new member before the store lists it, and an entry may remove the peer that has
-    // answered. The members from both before and after these entries are therefore asked.
-    let mut urls = BTreeSet::from_iter(DropperCheck::of(member).peer_urls());
-    member.node.finish_removal().await;
     let check = DropperCheck::of(member);
-    urls.extend(check.peer_urls());
-    check.ask(urls).next().await
+    let urls = Vec::from_iter(check.peer_urls());
+    let mut droppers = check.ask(urls.clone());
+    let (dropper, ()) = tokio::join!(droppers.next(), member.node.finish_removal());
+    if dropper.is_some() {
+        return dropper;
+    }
+    // The transport connects to a new member before the store lists it.
+    let new_urls = check.peer_urls().filter(|url| !urls.contains(url));
+    check.ask(new_urls).next().await
 }
 
 /// Returns the rank that a running member reports. A rebuilt cluster without a leader claims none, so that it does not stop the
