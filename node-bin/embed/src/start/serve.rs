@@ -194,7 +194,11 @@ impl Running {
                 {
                     let error = "the member has been permanently removed from the cluster";
                     tracing::warn!(error, "server error");
-                    tracing::warn!("data-dir used by this member must be removed");
+                    // A forced start leaves no trace on the members that have joined it, so they report an ordinary removal.
+                    tracing::warn!(
+                        "data-dir used by this member must be removed; if the cluster has lost its quorum since this \
+                         member last ran, move it to a safe place instead"
+                    );
                 }
                 report_shutdown(&shutdown_reason, reason);
             }

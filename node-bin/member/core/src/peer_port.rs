@@ -31,12 +31,12 @@ use transport_http::{
 use super::{
     backend::{bare_token, identify},
     bootstrap::{
-        dropped_members, dropper_check,
+        dropper_check,
         peer_check::{ANNOUNCEMENT_HEADER, Announcement, StartKind},
     },
     error::{Result, ServerError},
     peers::{
-        endpoints::{self, DROPPED_PATH, PeerState},
+        endpoints::{self, PeerState},
         hash::{HashHeader, HashKv},
         versions::Versions,
     },
@@ -155,12 +155,7 @@ async fn handle<B: Body<Error: Into<BoxError>>>(
     request: Request<B>,
 ) -> Response<Bytes> {
     let path = request.uri().path();
-    let asker = path.strip_prefix(DROPPED_PATH);
-    if let Some(id) = asker.and_then(|id| id.parse().ok())
-        && member.reader.is_removed(id)
-        && dropped_members::has_dropped(&member.config, id).await
-    {
-        let body = dropper_check::response_body(member).await;
+    if let Some(body) = dropper_check::respond(member, request.uri()).await {
         return endpoints::with_cluster_id(member.ids.cluster_id, Response::new(body.into()));
     }
     // Until the WAL has been replayed, the list may not show that a wiped member has run before.

@@ -234,6 +234,38 @@ fn a_rebuilt_cluster_outranks_a_later_recovery_once_it_has_a_leader() {
 }
 
 #[test]
+fn a_member_that_has_joined_after_the_recovery_fences_only_the_dropped_ones() {
+    let cluster = Cluster::new(3, &[]);
+    drop(cluster.start());
+    recover(&cluster.default_data_dir(0), &[]).unwrap();
+    let recovered = cluster.restart(0);
+    let id = recovered
+        .call(StatusRequest {})
+        .unwrap()
+        .header
+        .unwrap()
+        .member_id;
+    let [recovered_url, added_url] = [0, 1].map(|index| url(cluster.ports[index].peer));
+    recovered.etcdctl(&format!("member add added --peer-urls={added_url}"));
+    let dir = cluster.default_data_dir(0).with_file_name("added");
+    let mut command = command("added", &dir, cluster.ports[1]);
+    command.arg("--initial-cluster-state=existing");
+    command.arg(format!(
+        "--initial-cluster=n0={recovered_url},added={added_url}"
+    ));
+    let added = MemberProcess::start(command, cluster.ports[1]);
+    eventually("removed", || {
+        let error = added.call(MemberRemoveRequest { id }).err();
+        error.is_none_or(|error| error.message().contains("not found"))
+    });
+    drop(recovered);
+
+    expect_fenced(cluster.spawn(2));
+    let log = format!("{:?}", cluster.spawn(0).wait_for_exit().0);
+    assert!(!log.contains("has removed this member with"), "{log}");
+}
+
+#[test]
 fn an_abandoned_member_at_the_url_of_an_added_one_does_not_fence_its_cluster() {
     let cluster = cluster_recovered_twice();
     for [index, other] in [[0, 2], [1, 0]] {

@@ -8,7 +8,7 @@
 use std::{future::ready, sync::Arc};
 
 use futures_util::{Stream, StreamExt, stream::FuturesUnordered};
-use http::StatusCode;
+use http::{StatusCode, Uri};
 use kvstore::{Reader, membership::Member, offline::Epoch};
 use node_config::{Config, cluster::InitialCluster};
 use raft_node::wal::Metadata;
@@ -106,7 +106,7 @@ impl<'m> DropperCheck<'m> {
             return None;
         }
         let mut rivals = self
-            .ask(urls)
+            .ask(urls, None)
             .filter(|dropper| ready(!dropper.is_outranked));
         rivals.next().await
     }
@@ -136,14 +136,20 @@ impl<'m> DropperCheck<'m> {
         self.others().any(|other| !other.client_urls.is_empty())
     }
 
-    /// Returns the droppers at these URLs, in the order of their responses.
-    fn ask(self, urls: impl IntoIterator<Item = String>) -> impl Stream<Item = Dropper> + Unpin {
-        let replies = urls.into_iter().map(|url| self.ask_one(url));
+    /// Returns the droppers at these URLs, in the order of their responses. With a `term`, they include the members that
+    /// have joined a dropper; see `respond`.
+    fn ask(
+        self,
+        urls: impl IntoIterator<Item = String>,
+        term: Option<u64>,
+    ) -> impl Stream<Item = Dropper> + Unpin {
+        let replies = urls.into_iter().map(|url| self.ask_one(url, term));
         FuturesUnordered::from_iter(replies).filter_map(ready)
     }
 
-    async fn ask_one(self, url: String) -> Option<Dropper> {
-        let address = format!("{url}{DROPPED_PATH}{}", self.ids.node_id);
+    async fn ask_one(self, url: String, term: Option<u64>) -> Option<Dropper> {
+        let query = term.map_or_default(|term| format!("?term={term}"));
+        let address = format!("{url}{DROPPED_PATH}{}{query}", self.ids.node_id);
         let response = self.peers.get(&address, BOOTSTRAP_TIMEOUT).await.ok()?;
         let cluster = response.headers().get(CLUSTER_ID)?;
         if response.status() != StatusCode::OK || *cluster != self.ids.cluster_id.to_string() {
@@ -161,14 +167,16 @@ impl<'m> DropperCheck<'m> {
 pub async fn find_dropper(member: &RunningMember) -> Option<Dropper> {
     let check = DropperCheck::of(member);
     let urls = Vec::from_iter(check.peer_urls());
-    let mut droppers = check.ask(urls.clone());
+    // A member without entries has nothing to protect, and may have been added after the recovery.
+    let term = Some(check.last_term).filter(|term| *term > 0);
+    let mut droppers = check.ask(urls.clone(), term);
     let (dropper, ()) = tokio::join!(droppers.next(), member.node.finish_removal());
     if dropper.is_some() {
         return dropper;
     }
     // The transport connects to a new member before the store lists it.
     let new_urls = check.peer_urls().filter(|url| !urls.contains(url));
-    check.ask(new_urls).next().await
+    check.ask(new_urls, term).next().await
 }
 
 /// Returns the rank that a running member reports. A rebuilt cluster without a leader claims none, so that it does not stop the
@@ -181,7 +189,21 @@ pub async fn reported_rank(member: &RunningMember) -> u64 {
     check.rank().await
 }
 
-/// Returns the body of the response to a member that this one has dropped.
-pub(crate) async fn response_body(member: &RunningMember) -> String {
-    json!([member.id().0, reported_rank(member).await]).to_string()
+/// Returns the body of the response if this is the request of a dropped member.
+///
+/// A member that has joined after a recovery has no markers, but knows that a removed member whose last term is from an
+/// earlier epoch has not taken part since.
+pub(crate) async fn respond(member: &RunningMember, uri: &Uri) -> Option<String> {
+    let id = uri.path().strip_prefix(DROPPED_PATH)?.parse().ok()?;
+    let its_term = uri
+        .query()
+        .and_then(|query| query.strip_prefix("term=")?.parse().ok());
+    let epoch = Epoch::of_term(member.node.last_term());
+    let is_dropped = member.reader.is_removed(id)
+        && (its_term.is_some_and(|term| Epoch::of_term(term) < epoch)
+            || has_dropped(&member.config, id).await);
+    if !is_dropped {
+        return None;
+    }
+    Some(json!([member.id().0, reported_rank(member).await]).to_string())
 }
